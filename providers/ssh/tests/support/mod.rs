@@ -26,6 +26,8 @@ mount -t proc proc /proc
 mount -t tmpfs tmpfs "$DIR/layer"
 for d in etc opt var/lib; do
   mkdir -p "$DIR/layer/$d/up" "$DIR/layer/$d/work"
+  # A whiteout: what this machine has of Castrum, as the disks of nodes that run meanwhile, is none of the server's.
+  mknod "$DIR/layer/$d/up/castrum" c 0 0
   mount -t overlay overlay -o "lowerdir=/$d,upperdir=$DIR/layer/$d/up,workdir=$DIR/layer/$d/work" "/$d"
 done
 mount -t tmpfs tmpfs /run
