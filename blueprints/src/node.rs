@@ -24,7 +24,7 @@ mod probation;
 mod tests;
 
 pub use agent::{AgentDue, GivenUp, agent_due};
-pub use apply::{apply, founding_of};
+pub use apply::{apply, begin, joins};
 pub use decide::{Decision, Progress, awaits_drain, decide, holds, runs};
 pub use facts::{
     Action, Attempt, HeldFacts, NodeFacts, PREFLIGHT_AGAIN_MS, Restored, SetFacts, UnitFacts, UnitState,

@@ -13,6 +13,7 @@ mod beside;
 mod collect;
 mod due;
 mod peers;
+mod record;
 mod say;
 mod successor;
 mod workload;
@@ -22,12 +23,11 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::availability::{Asked, Availability};
+use castrum_blueprints::availability::Availability;
 use castrum_blueprints::manifest::{Call, ComponentManifest, Manifest, SignedManifest};
 use castrum_blueprints::names::{ComponentName, Role, Timestamp};
 use castrum_blueprints::node::{
-    Action, Attempt, Decision, HeldFacts, NodeFacts, Probation, Restored, Standing, UnitFacts, UnitState,
-    decide, founding_of,
+    Action, Attempt, Decision, HeldFacts, NodeFacts, Probation, Standing, UnitFacts, UnitState, decide,
 };
 use castrum_blueprints::preflight::{Measures, Report, judge};
 use castrum_blueprints::status::{NodeStatus, Phase};
@@ -39,7 +39,7 @@ use crate::act::files::FileError;
 use crate::act::probe::probe;
 use crate::api::chain;
 use crate::checks::{Checks, History, wall_clock};
-use crate::ledger::{Book, Entry, Intent, LedgerError, Offers, Refusal};
+use crate::ledger::{Book, Entry, LedgerError, Offers, Refusal};
 use crate::succession::trial::Succession;
 
 use workload::Workload;
@@ -334,13 +334,14 @@ impl Converger {
                 self.checks.fresh_results(name, (&component.checks, &self.invocations(manifest, component)))
             });
             let (settled, restored) = (entry.settled.clone(), entry.restored.clone());
-            let Entry { wave, member, founding, asked, seated, .. } = *entry;
+            let Entry { wave, member, founding, joining, asked, seated, .. } = *entry;
             let workload = self.workload.of(name);
             let held = HeldFacts {
                 wave,
                 unit,
                 member,
                 founding,
+                joining,
                 asked,
                 workload,
                 settled,
@@ -400,37 +401,6 @@ impl Converger {
         Ok(())
     }
 
-    /// What has to be written down before an action is begun.
-    fn before(&mut self, manifest: &Manifest, action: &Action) -> Result<(), LedgerError> {
-        match action {
-            Action::Activate { .. } => {
-                self.book.update(|ledger| {
-                    for component in &manifest.components {
-                        let entry = ledger.components.entry(component.name.clone()).or_default();
-                        entry.wave = component.wave;
-                        entry.applied = Some(component.digest.clone());
-                    }
-                })?;
-                self.adopt();
-                Ok(())
-            }
-            Action::Join { component } => {
-                self.actor.context.listeners.close(component);
-                Ok(())
-            }
-            Action::Start { component, process } | Action::Restart { component, process } => {
-                self.actor.context.listeners.close(component);
-                let before = self.actor.systemd.snapshot(component).invocation;
-                let intent = Intent { process: process.clone(), before };
-                self.book.update_entry(component, |entry| entry.intent = Some(intent))
-            }
-            Action::Ask { component, .. } => {
-                self.book.update_entry(component, |entry| entry.asked = Asked::Unsure)
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn ended(&mut self, (action, result): Ended) {
         self.in_flight.remove(&action);
         let result = result.and_then(|measures| match measures {
@@ -471,68 +441,6 @@ impl Converger {
         let written = self.book.update(|ledger| ledger.preflight = Some(report));
         written.map_err(|error| chain(&error))?;
         lacks.map_or(Ok(()), Err)
-    }
-
-    /// What is written down once an action has succeeded.
-    fn after(&mut self, action: &Action) -> Result<(), LedgerError> {
-        match action {
-            Action::Start { component, process } | Action::Restart { component, process } => {
-                self.book.update_entry(component, |entry| entry.has_started(process.clone()))
-            }
-            Action::ReloadUnit { component, process } => {
-                self.book.update_entry(component, |entry| entry.started = Some(process.clone()))
-            }
-            Action::Reload { units } => self.book.update(|ledger| ledger.units_loaded = Some(units.clone())),
-            Action::Join { component } => self.joined(component, None),
-            Action::Leave { component } => self.book.update_entry(component, |entry| entry.member = false),
-            Action::Restore { component, id } => self.restored(component, id),
-            Action::Seat { component, serial } => {
-                self.book.update_entry(component, |entry| entry.seated = Some(*serial))
-            }
-            Action::Ask { component, want } => {
-                self.book.update_entry(component, |entry| entry.asked = Asked::Granted(*want))
-            }
-            Action::Equip { .. } => {
-                self.equipped = true;
-                Ok(())
-            }
-            Action::Forget { component } => {
-                self.book.update(|ledger| drop(ledger.components.remove(component)))?;
-                self.adopt();
-                Ok(())
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn restored(&mut self, component: &ComponentName, id: &str) -> Result<(), LedgerError> {
-        let manifest = self.book.manifest().cloned();
-        let named = manifest.iter().flat_map(|manifest| &manifest.components).find(|c| c.name == *component);
-        let Some(restore) = named.and_then(|component| component.restore.as_ref()).filter(|r| r.id == id)
-        else {
-            // Another manifest has come meanwhile; what it names is laid down by itself.
-            return Ok(());
-        };
-        let restored = Restored { id: id.to_owned(), snapshot: restore.snapshot.digest.clone() };
-        if named.is_some_and(|component| component.membership.is_some()) {
-            return self.joined(component, Some(restored));
-        }
-        self.book.update_entry(component, |entry| entry.restored = Some(restored))
-    }
-
-    /// The node is a member anew. What has a membership in that of its own is founded there, or joined, once more.
-    fn joined(&mut self, component: &ComponentName, laid_down: Option<Restored>) -> Result<(), LedgerError> {
-        let manifest = self.book.manifest().cloned();
-        let founding = manifest.as_ref().map_or(0, |manifest| founding_of(manifest, component));
-        self.book.update(|ledger| {
-            for above in manifest.iter().flat_map(|manifest| manifest.founded_on(component)) {
-                ledger.components.get_mut(above).into_iter().for_each(|entry| entry.member = false);
-            }
-            if let Some(entry) = ledger.components.get_mut(component) {
-                entry.restored = laid_down.or(entry.restored.take());
-                entry.has_joined(founding);
-            }
-        })
     }
 
     /// Whether an agent that came back has not seen again what the one before it had: until then, what that one said

@@ -7,6 +7,22 @@ use crate::manifest::Manifest;
 use crate::names::{ComponentName, Digest, Timestamp};
 use crate::preflight::Report;
 
+/// Changes `facts` as `action` does when it is begun, whatever comes of it.
+pub fn begin(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
+    if let Some((component, founding)) = joins(manifest, action)
+        && let Some(held) = facts.components.get_mut(component)
+    {
+        held.joining = Some(founding);
+    }
+}
+
+/// What an action makes the node a member of, and by which founding.
+pub fn joins<'a>(manifest: &Manifest, action: &'a Action) -> Option<(&'a ComponentName, u64)> {
+    let (Action::Join { component } | Action::Restore { component, .. }) = action else { return None };
+    let named = manifest.components.iter().find(|other| other.name == *component)?;
+    Some((component, named.membership.as_ref()?.founding))
+}
+
 /// Changes `facts` as `action` does when it succeeds. Check results are not its business: a started process has none, and
 /// neither has what stands on it.
 pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
@@ -56,17 +72,14 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
             facts.components.remove(component);
             facts.linked.remove(component);
         }
-        Action::Restore { component, .. } => restored(manifest, facts, component),
-        Action::Join { component } => {
-            if let Some(held) = facts.components.get_mut(component) {
-                (held.member, held.asked) = (true, Asked::Nothing);
-                held.founding = founding_of(manifest, component);
-            }
-            leave_what_stands_on(manifest, facts, component);
+        Action::Restore { component, .. } => {
+            restored(manifest, facts, component);
+            joined(manifest, facts, action);
         }
+        Action::Join { .. } => joined(manifest, facts, action),
         Action::Leave { component } => {
             if let Some(held) = facts.components.get_mut(component) {
-                held.member = false;
+                (held.member, held.joining) = (false, None);
             }
         }
         Action::Seat { component, serial } => {
@@ -101,27 +114,21 @@ fn activate(manifest: &Manifest, facts: &mut NodeFacts, set: &str) {
     }
 }
 
-/// Which founding a manifest's membership is about.
-pub fn founding_of(manifest: &Manifest, component: &ComponentName) -> u64 {
-    let named = manifest.components.iter().find(|other| other.name == *component);
-    named.and_then(|component| component.membership.as_ref()).map_or(0, |membership| membership.founding)
-}
-
 fn restored(manifest: &Manifest, facts: &mut NodeFacts, component: &ComponentName) {
     let named = manifest.components.iter().find(|other| other.name == *component);
     let restore = named.and_then(|component| component.restore.as_ref());
     if let (Some(restore), Some(held)) = (restore, facts.components.get_mut(component)) {
         held.restored = Some(Restored { id: restore.id.clone(), snapshot: restore.snapshot.digest.clone() });
-        if let Some(membership) = named.and_then(|component| component.membership.as_ref()) {
-            (held.member, held.founding, held.asked) = (true, membership.founding, Asked::Nothing);
-            leave_what_stands_on(manifest, facts, component);
-        }
     }
 }
 
 /// What has a membership in something that the node is a member of anew is founded there, or joined, once more: it may not be there.
-fn leave_what_stands_on(manifest: &Manifest, facts: &mut NodeFacts, below: &ComponentName) {
-    for above in manifest.founded_on(below) {
+fn joined(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
+    let Some((component, founding)) = joins(manifest, action) else { return };
+    if let Some(held) = facts.components.get_mut(component) {
+        (held.member, held.founding, held.joining, held.asked) = (true, founding, None, Asked::Nothing);
+    }
+    for above in manifest.founded_on(component) {
         if let Some(held) = facts.components.get_mut(above) {
             held.member = false;
         }

@@ -69,6 +69,9 @@ pub struct HeldFacts {
     /// Of which founding of the platform.
     #[serde(default)]
     pub founding: u64,
+    /// The founding that it has begun to join, or to lay down, and is not known to be a member of: it may be one all the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub joining: Option<u64>,
     /// What was last asked about the node's availability in what it is for.
     #[serde(default)]
     pub asked: Asked,

@@ -9,11 +9,11 @@ use castrum_blueprints::availability::{Availability, Leave, Left};
 use castrum_blueprints::manifest::{ComponentManifest, Manifest};
 use castrum_blueprints::names::{ClusterId, ComponentName, Digest, NodeName, Role, Timestamp};
 use castrum_blueprints::node::{
-    Action, Attempt, Decision, HeldFacts, Progress, Standing, UnitState, apply, decide, runs,
+    Action, Attempt, Decision, HeldFacts, Progress, Standing, UnitState, apply, begin, decide, runs,
 };
 use castrum_blueprints::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 
-use crate::audit::{Happened, Happening, Joining};
+use crate::audit::{Happened, Happening};
 use crate::chance::Dice;
 use crate::node::{Node, System};
 use crate::place::Place;
@@ -128,6 +128,7 @@ impl Scene<'_> {
         if self.node.run.in_flight.iter().any(|other| other == action || members::exclude(other, action)) {
             return false;
         }
+        begin(manifest, &mut self.node.facts, action);
         let pace = action.component().map(|component| self.settings.pace(component));
         let range = match (action, pace) {
             (Action::Fetch { .. }, Some(pace)) => pace.fetch,
@@ -335,48 +336,6 @@ impl Scene<'_> {
             held.workload = held.workload.map(|left| left.saturating_sub(1));
             self.await_end(component);
         }
-    }
-
-    /// What has a membership begins anew on this node: nobody else is a member of what it is now.
-    fn restored(&mut self, component: &ComponentName) {
-        let manifest = self.node.manifest.as_ref();
-        let of = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
-        if of.is_some_and(|component| component.membership.is_some()) {
-            // The backup is older than all that stood on it.
-            let above = manifest.iter().flat_map(|manifest| manifest.founded_on(component));
-            for gone in above.chain([component]) {
-                self.around.members.remove(gone);
-                self.around.founders.remove(gone);
-            }
-            self.joined(component);
-        }
-    }
-
-    fn joined(&mut self, component: &ComponentName) {
-        let manifest = self.node.manifest.as_ref();
-        let of = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
-        // What was begun by a manifest before this one had the founder that there is, which this one may not know.
-        let through = |c: &ComponentManifest| {
-            c.membership.as_ref().is_some_and(|m| m.facts_from.is_some() || m.calls.is_empty())
-        };
-        let joined = of.map_or_else(|| self.around.founders.contains_key(component), |c| through(c));
-        let how = if joined { Joining::Joined } else { Joining::Founded };
-        // Within something that all are members of, whoever founds it once more finds it there.
-        let within = manifest.is_some_and(|manifest| {
-            let mut below = manifest.components.iter().filter(|below| below.membership.is_some());
-            below.any(|below| manifest.founded_on(&below.name).any(|above| above == component))
-        });
-        if how == Joining::Founded {
-            let founders = self.around.founders.entry(component.clone()).or_default();
-            // Whoever is asked twice while it founds finds there what it has founded.
-            if (!within || founders.is_empty()) && !founders.contains(self.name) {
-                founders.push(self.name.clone());
-            }
-        }
-        if !self.node.trouble.unreachable {
-            self.around.members.entry(component.clone()).or_default().insert(self.name.clone());
-        }
-        self.note(|| Happened::Joined(component.clone(), how));
     }
 
     /// Lets the checks of whatever waits for them run. True if some gave a result at once.

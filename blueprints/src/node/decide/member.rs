@@ -18,8 +18,10 @@ pub(super) fn is_due(component: &ComponentManifest, held: &HeldFacts) -> bool {
     component.membership.is_some() && (!held.member || again || is_left_behind(component, held))
 }
 
+/// Whether it has, or may have, a part in another founding. A component tells that it is a member, and not of which.
 fn is_left_behind(component: &ComponentManifest, held: &HeldFacts) -> bool {
-    component.membership.as_ref().is_some_and(|m| held.member && held.founding != m.founding)
+    let mut parts = held.member.then_some(held.founding).into_iter().chain(held.joining);
+    component.membership.as_ref().is_some_and(|wanted| parts.any(|founding| founding != wanted.founding))
 }
 
 impl Round<'_> {

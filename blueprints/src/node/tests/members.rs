@@ -91,3 +91,19 @@ fn nothing_is_left_while_what_stands_on_it_does_not_end() {
         assert!(["leave pool", "restore pool"].contains(&rounds[0].as_str()), "{rounds:?}");
     }
 }
+
+#[test]
+fn what_was_begun_for_one_founding_is_left_before_the_next_is_joined() {
+    let join = Action::Join { component: name("pool") };
+    let lay_down = Action::Restore { component: name("pool"), id: "one".to_owned() };
+    for (action, restore) in [(join, None), (lay_down, Some("one"))] {
+        let (first, mut facts) = (founded(2, 1, restore), NodeFacts::default());
+        let _ = converge(&founded(1, 0, None), &mut facts);
+        apply(&first, &mut facts, &Action::Leave { component: name("pool") });
+        begin(&first, &mut facts, &action);
+        let again = words(&converge(&first, &mut facts.clone()));
+        assert!(!again.contains(&"leave pool".to_owned()), "the same is tried again as it is: {again:?}");
+        let rounds = words(&converge(&founded(3, 2, None), &mut facts));
+        assert_eq!(rounds[..4], ["stop top", "leave pool", "join pool", "start top"], "{action:?}");
+    }
+}

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use castrum_blueprints::charter::MemberChange;
-use castrum_blueprints::manifest::{Manifest, MemberOrder};
+use castrum_blueprints::manifest::{ComponentManifest, Manifest, MemberOrder};
 use castrum_blueprints::names::{ComponentName, NodeName, Role};
 use castrum_blueprints::node::Action;
 use serde::{Deserialize, Serialize};
 
 use super::Scene;
-use crate::audit::Happened;
+use crate::audit::{Happened, Joining};
 
 /// One member: another machine of the name is another.
 pub(crate) type Member = (NodeName, IpAddr);
@@ -92,11 +92,16 @@ impl Bench {
     }
 }
 
-/// Whether a change has to wait for another one of the same members: of a component's scripts one is at work at a time.
+/// Whether an action has to wait for another one about the same members: an agent does one of those at a time.
 pub(super) fn exclude(running: &Action, next: &Action) -> bool {
-    let seats =
-        |action: &Action| action.component().filter(|_| matches!(action, Action::Seat { .. })).cloned();
-    seats(running).is_some_and(|component| seats(next) == Some(component))
+    let of = |action: &Action| match action {
+        Action::Seat { component, .. }
+        | Action::Restore { component, .. }
+        | Action::Join { component }
+        | Action::Leave { component } => Some(component.clone()),
+        _ => None,
+    };
+    of(running).is_some_and(|component| of(next) == Some(component))
 }
 
 impl Scene<'_> {
@@ -115,6 +120,48 @@ impl Scene<'_> {
             let bench = self.around.benches.entry(component.clone()).or_default();
             change(bench, (self.name.clone(), address));
         }
+    }
+
+    /// What has a membership begins anew on this node: nobody else is a member of what it is now.
+    pub(super) fn restored(&mut self, component: &ComponentName) {
+        let manifest = self.node.manifest.as_ref();
+        let of = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
+        if of.is_some_and(|component| component.membership.is_some()) {
+            // The backup is older than all that stood on it.
+            let above = manifest.iter().flat_map(|manifest| manifest.founded_on(component));
+            for gone in above.chain([component]) {
+                self.around.members.remove(gone);
+                self.around.founders.remove(gone);
+            }
+            self.joined(component);
+        }
+    }
+
+    pub(super) fn joined(&mut self, component: &ComponentName) {
+        let manifest = self.node.manifest.as_ref();
+        let of = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
+        // What was begun by a manifest before this one had the founder that there is, which this one may not know.
+        let through = |c: &ComponentManifest| {
+            c.membership.as_ref().is_some_and(|m| m.facts_from.is_some() || m.calls.is_empty())
+        };
+        let joined = of.map_or_else(|| self.around.founders.contains_key(component), |c| through(c));
+        let how = if joined { Joining::Joined } else { Joining::Founded };
+        // Within something that all are members of, whoever founds it once more finds it there.
+        let within = manifest.is_some_and(|manifest| {
+            let mut below = manifest.components.iter().filter(|below| below.membership.is_some());
+            below.any(|below| manifest.founded_on(&below.name).any(|above| above == component))
+        });
+        if how == Joining::Founded {
+            let founders = self.around.founders.entry(component.clone()).or_default();
+            // Whoever is asked twice while it founds finds there what it has founded.
+            if (!within || founders.is_empty()) && !founders.contains(self.name) {
+                founders.push(self.name.clone());
+            }
+        }
+        if !self.node.trouble.unreachable {
+            self.around.members.entry(component.clone()).or_default().insert(self.name.clone());
+        }
+        self.note(|| Happened::Joined(component.clone(), how));
     }
 
     /// The node has done what it was asked for.
