@@ -342,10 +342,16 @@ impl Observed {
 }
 
 impl NodeSeen {
-    /// The newest manifest that a master holds for the node, unless that is one which only takes back those before it.
+    /// The newest manifest that a master holds for the node, as long as it has not said that it runs that; never one which only takes
+    /// back those before it.
     pub fn awaited(&self) -> Option<&Published> {
         let taken_back = self.manifest.as_ref().is_some_and(|manifest| manifest.is_for_no_machine());
-        self.published.as_ref().filter(|_| !taken_back)
+        let published = self.published.as_ref().filter(|_| !taken_back)?;
+        // By the number as well: what it was given in between, and may be about to run, can have been another one.
+        let taken_up = self.heard.as_ref().is_some_and(|Heard { status, .. }| {
+            status.content.as_ref() == Some(&published.content) && status.generation >= published.generation
+        });
+        (!taken_up).then_some(published)
     }
 
     fn made_anew(&mut self) {

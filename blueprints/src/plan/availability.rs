@@ -17,7 +17,7 @@ pub(super) fn changes(status: &NodeStatus, manifest: &Manifest) -> Option<Availa
 /// Records that a node has yet to become as its manifest wants it.
 pub(super) fn await_it(draft: &mut Draft<'_>, held: &Held<'_>) {
     let Some(said) = held.heard.status.availability.as_ref().filter(|said| !said.reached) else { return };
-    if !held.has_taken_up() {
+    if held.standing.awaited().is_some() {
         return;
     }
     let pinned = draft.desired.availability.get(held.name);

@@ -25,10 +25,9 @@ use super::replacing::{Replaced, stays_for_good};
 use super::resources::blind;
 use crate::desired::Desired;
 use crate::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
-use crate::observed::{Heard, NodeSeen};
+use crate::observed::Heard;
 use crate::planted;
 use crate::status::{FellBack, Phase};
-use crate::wire::Published;
 pub(super) use late::{is_late, take_back};
 pub(super) use masters::{lacking, with_terms};
 
@@ -219,17 +218,9 @@ impl<'a> Around<'a> {
 
 /// Whether the node runs what the masters hold for it.
 fn has_taken_up(standing: &Standing<'_>) -> bool {
-    let Some(heard) = standing.heard else { return false };
-    if standing.giving {
-        return false;
-    }
-    let published = standing.seen.and_then(NodeSeen::awaited);
-    // What it was given in between, and may be about to run, can have been another one.
-    let has = |published: &Published| {
-        heard.status.content.as_ref() == Some(&published.content)
-            && heard.status.generation >= published.generation
-    };
-    planted!(OldHealthCounts) || published.is_none_or(has)
+    standing.heard.is_some()
+        && !standing.giving
+        && (planted!(OldHealthCounts) || standing.awaited().is_none())
 }
 
 /// Whether a node is about to change, or does. One that went back from its change is at rest.

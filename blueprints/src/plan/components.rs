@@ -22,7 +22,7 @@ use crate::desired::Desired;
 use crate::manifest::{Manifest, MemberOrder, Peer};
 use crate::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use crate::node::GivenUp;
-use crate::observed::{Heard, NodeSeen};
+use crate::observed::Heard;
 use crate::planted;
 use crate::render::{ClusterContext, NodeContext, RenderError, Rendered, Renderer};
 use crate::status::{CheckResult, ComponentStatus, FellBack, Phase, Verdict};
@@ -159,12 +159,6 @@ pub(super) struct Held<'a> {
 }
 
 impl Held<'_> {
-    /// Whether what it says is of the newest manifest that a master holds for it.
-    pub(super) fn has_taken_up(&self) -> bool {
-        let published = self.standing.seen.and_then(NodeSeen::awaited);
-        published.is_none_or(|published| self.heard.status.content.as_ref() == Some(&published.content))
-    }
-
     /// When its newest manifest was first known to be held by a master.
     pub(super) fn published_at(&self) -> Option<Timestamp> {
         self.standing.seen?.published_at
@@ -553,14 +547,8 @@ fn await_health(draft: &mut Draft<'_>, held: &Held<'_>, (open, went_back): (&[&C
 /// What a node says is only then of the manifest that the masters hold for it when it has taken that up. Whether it should have
 /// by now, and that is told as debt.
 fn await_manifest(draft: &mut Draft<'_>, held: &Held<'_>) -> bool {
-    let Some((seen, published)) = held.standing.seen.and_then(|seen| Some((seen, seen.awaited()?))) else {
-        return false;
-    };
-    let status = &held.heard.status;
-    if status.content.as_ref() == Some(&published.content) {
-        return false;
-    }
-    let since = seen.published_at.unwrap_or(draft.now);
+    let Some(published) = held.standing.awaited() else { return false };
+    let (status, since) = (&held.heard.status, held.published_at().unwrap_or(draft.now));
     let wait = Wait {
         subject: format!("node {}", held.name),
         waits_for: format!("its agent to take up generation {}", published.generation),

@@ -213,8 +213,7 @@ pub(super) fn settle_seconds(desired: &Desired, heard: &Heard) -> u32 {
 
 /// Whether the node should have taken up its manifest by now.
 fn manifest_is_overdue(draft: &Draft<'_>, standing: &Standing<'_>) -> bool {
-    let Some((heard, seen)) = standing.heard.zip(standing.seen) else { return false };
-    let awaited = seen.awaited().is_some_and(|p| heard.status.content.as_ref() != Some(&p.content));
+    let Some(seen) = standing.heard.and(standing.seen) else { return false };
     let limit = u64::from(draft.desired.limits.settle_seconds) * 1000;
-    awaited && seen.published_at.unwrap_or(draft.now).plus(limit) <= draft.now
+    seen.awaited().is_some() && seen.published_at.unwrap_or(draft.now).plus(limit) <= draft.now
 }

@@ -114,7 +114,7 @@ pub(super) fn is_equipped(desired: &Desired, node: &NodeName, status: &NodeStatu
 
 /// Records that a node has yet to show and trust what its manifest says.
 pub(super) fn await_it(draft: &mut Draft<'_>, held: &Held<'_>) {
-    if !held.has_taken_up() || is_equipped(draft.desired, held.name, &held.heard.status) {
+    if held.standing.awaited().is_some() || is_equipped(draft.desired, held.name, &held.heard.status) {
         return;
     }
     let since = held.published_at().unwrap_or(draft.now);

@@ -9,6 +9,7 @@ use crate::desired::DesiredNode;
 use crate::names::{ComponentName, NodeName, Role, Timestamp};
 use crate::observed::{Heard, NodeSeen};
 use crate::resource::{MachineSeen, PowerState};
+use crate::wire::Published;
 
 /// Where a node stands this round.
 pub(super) struct Standing<'a> {
@@ -23,6 +24,13 @@ pub(super) struct Standing<'a> {
     pub(super) giving: bool,
     /// Whether it holds up nobody any more.
     pub(super) set_aside: bool,
+}
+
+impl<'a> Standing<'a> {
+    /// The manifest that it has yet to take up.
+    pub(super) fn awaited(&self) -> Option<&'a Published> {
+        self.seen?.awaited()
+    }
 }
 
 pub(super) type Standings<'a> = BTreeMap<&'a NodeName, Standing<'a>>;

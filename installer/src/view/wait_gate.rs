@@ -184,11 +184,8 @@ impl Look<'_> {
 
     /// What keeps a node from running what it was given: what is healthy there is what ran before.
     fn behind(&self, name: &NodeName) -> Option<String> {
-        let (heard, given) = (self.heard(name)?, self.observed.nodes.get(name)?.awaited()?);
-        if heard.status.content.as_ref() == Some(&given.content) {
-            return None;
-        }
-        Some(match &heard.status.fell_back {
+        self.observed.nodes.get(name)?.awaited()?;
+        Some(match &self.heard(name)?.status.fell_back {
             Some(back) => format!("{name} went back from its change: {}", back.why),
             None => format!("{name} has not taken up what it was given"),
         })

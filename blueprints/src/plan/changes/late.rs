@@ -25,7 +25,7 @@ pub(in crate::plan) fn is_late(desired: &Desired, standing: &Standing<'_>) -> bo
     };
     let status = &last.status;
     let went_back = status.fell_back.as_ref().is_some_and(|fall| fall.generation >= awaited.generation);
-    if went_back || status.content.as_ref() == Some(&awaited.content) {
+    if went_back {
         return false;
     }
     let renderer = &desired.renderer;
