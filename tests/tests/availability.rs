@@ -33,7 +33,7 @@ fn saying(want: Availability, reached: bool, workload: Option<u32>) -> Sketch {
     (published.generation, published.content) = (manifest.generation, content.clone());
     let content = content.clone();
     sketch.says("agents-1", |status| {
-        status.content = Some(content);
+        (status.generation, status.content) = (manifest.generation, Some(content));
         status.availability = Some(AvailabilityStatus { want, reached, workload, note: None });
     });
     sketch
