@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::ended::{certificates_end, says_of_its_swarm};
 use crate::full::work_is_done;
-use crate::world::{APPLY, LARGE, Ran, World, of_component, of_step, until, whether};
+use crate::world::{APPLY, Cut, LARGE, Ran, World, of_step, until, whether};
 
 const COMMAND: Duration = Duration::from_mins(1);
 /// A swarm that was founded anew has scheduled again what it holds, and engines have found each other.
@@ -87,10 +87,13 @@ fn a_swarm_whose_founder_is_lost_is_founded_by_another_master() {
     certificates_end(&world);
     what_cannot_be_laid_down_is_begun(&world, swarm);
     let [_, swarm] = &names;
-    let before = world.journal().0.len();
+    world.cut("masters-1", Cut::Port(2377));
     let restore = world.start(&["restore", swarm, "--yes"]);
-    until(COMMAND, "the founder to lay it down", || {
-        whether(world.journal().0[before..].iter().any(|event| of_component(event, "swarm", "joining")))
+    // Such an engine goes on by itself, and joins nothing else before it has left.
+    until(APPLY, "the other masters to be half way in", || {
+        let statuses = world.statuses();
+        let half_way = |master: &&str| statuses.get(*master).is_some_and(|it| says_of_its_swarm(it, "503"));
+        whether(MASTERS[1..].iter().all(half_way))
     });
     world.lose(&["masters-1"]);
     let restored = restore.wait(APPLY);

@@ -54,6 +54,8 @@ pub enum Cut {
     Cable,
     /// Those from outside of the cluster, as where only masters have an address that is reached from there.
     Outside,
+    /// Those to one TCP port of it.
+    Port(u16),
 }
 
 /// Runs words in the namespaces of the machine in `folder`; what they wrote.
@@ -126,6 +128,7 @@ impl World {
             Cut::In => {
                 rules(node, &others.iter().map(|other| drop_from(other)).collect::<String>());
             }
+            Cut::Port(port) => rules(node, &format!("tables -A CUT ! -i lo -p tcp --dport {port} -j DROP")),
             Cut::Out => others.iter().for_each(|other| rules(other, &drop_from(node))),
             Cut::Cable => rules(
                 node,
