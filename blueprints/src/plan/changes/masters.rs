@@ -10,7 +10,7 @@ use crate::names::{ComponentName, NodeName, Role, Timestamp};
 use crate::observed::{Heard, Observed};
 use crate::plan::nodes::Standing;
 use crate::plan::{Gate, charters};
-use crate::status::{CheckResult, Verdict};
+use crate::status::{CheckResult, Phase, Verdict};
 
 pub(super) fn refuse<'a>(
     around: &Around<'a>,
@@ -145,7 +145,8 @@ impl<'n, 'a> Masters<'n, 'a> {
         Err(Refusal::turn(format!("{} to become a member first", some_of(awaited)), hope))
     }
 
-    /// Whether some other master lacks what a change of a master that is not well itself would interrupt on it.
+    /// Whether some other master lacks what a change of a master that is not well itself would interrupt on it, or is in the midst
+    /// of its own.
     fn is_missed(&self, node: &NodeName, differing: &[&ComponentName]) -> bool {
         let (standings, all) = (self.around.standings, self.around.interrupted(Role::Master, differing));
         let in_use =
@@ -158,7 +159,16 @@ impl<'n, 'a> Masters<'n, 'a> {
             !is_healthy(standing, name)
                 && !charters::is_kept_out(self.around.desired, (other, standing.node), name)
         };
-        interrupted.into_iter().any(|name| others().any(|(other, standing)| lacks(other, standing, name)))
+        interrupted.into_iter().any(|name| {
+            others().any(|(other, standing)| lacks(other, standing, name) || self.comes_up(other, standing))
+        })
+    }
+
+    /// Whether something was started on a master, and may still become healthy in time.
+    fn comes_up(&self, node: &NodeName, standing: &Standing<'_>) -> bool {
+        let mut all = standing.heard.into_iter().flat_map(|heard| heard.status.components.values());
+        all.any(|it| matches!(it.phase, Phase::Starting | Phase::Settling))
+            && !self.around.hope.is_stuck(node)
     }
 
     /// Asks the checks for changes of all that would be interrupted, on every master where it is healthy. Where it is not,
