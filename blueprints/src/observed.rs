@@ -175,6 +175,10 @@ impl Observed {
         if seen.heard.as_ref().is_some_and(|held| held.status.incarnation != status.incarnation) {
             seen.made_anew();
         }
+        // It is not late for what the machine before it was given.
+        if seen.is_anew && seen.heard.is_none() {
+            seen.published_at = seen.published_at.map(|_| now);
+        }
         for (name, component) in &status.components {
             let since = seen.since.entry(name.clone()).or_insert((component.phase, now));
             if since.0 != component.phase {

@@ -85,3 +85,37 @@ fn whoever_is_pinned_first_founds_for_two_runs() {
     assert_eq!(lock.pin_founder(&component, &other, Some(&gone)), name("masters-2"), "it is not that one");
     assert_eq!(lock.pin_founder(&component, &other, Some(&name("masters-2"))), other);
 }
+
+#[test]
+fn a_member_that_its_place_does_not_show_yet_is_not_taken_for_dead() {
+    for seed in 0..8 {
+        on_sim(async {
+            let faults = Faults { stale: 60_000, ..Faults::default() };
+            let rig = Rig::new(with_masters(5), Settings { seed, faults, ..Settings::default() });
+            rig.apply().await.expect("rendered");
+            let members = rig.project.lock().charters;
+            tokio::time::sleep(std::time::Duration::from_secs(45)).await;
+            let (outcome, heard) = rig.apply().await.expect("rendered");
+            assert_eq!(rig.project.lock().charters, members, "{:#?}", heard.started());
+            assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
+        });
+    }
+}
+
+#[test]
+fn a_machine_that_is_made_anew_is_not_late_for_the_manifest_of_the_one_before() {
+    let (mut sketch, node) = (Sketch::whole(&small(1)), name("agents-1"));
+    sketch.says("agents-1", |status| {
+        (status.generation, status.content) = (0, None);
+        status.components.clear();
+    });
+    let first = (*sketch.observed.nodes[&node].heard.as_ref().expect("heard").status).clone();
+    sketch.now = sketch.now.plus(u64::from(sketch.desired.limits.settle_seconds) * 2_000);
+    for heard in sketch.observed.nodes.values_mut().filter_map(|seen| seen.heard.as_mut()) {
+        heard.at = sketch.now;
+    }
+    assert_ne!(sketch.plan().debt, [], "the same machine would be");
+    sketch.observed.made_anew(&node);
+    sketch.observed.hear(first, 0, sketch.now);
+    assert_eq!(sketch.plan().debt, []);
+}

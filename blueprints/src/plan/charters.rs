@@ -29,6 +29,7 @@ use crate::names::{ComponentName, NodeName, Role, Timestamp};
 use crate::observed::NodeSeen;
 use crate::planted;
 
+pub use health::members_missed;
 pub(super) use health::{may_vanish, seats_there};
 use next::{Members, Next};
 pub(super) use orders::{about, beside};

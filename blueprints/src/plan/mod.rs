@@ -54,6 +54,7 @@ use crate::observed::Observed;
 use crate::render::RenderError;
 use crate::resource::ResourceSpec;
 
+pub use charters::members_missed;
 pub use destroy::plan_destroy;
 pub use forecast::{Forecast, Foreseen, forecast, foresee};
 pub(crate) use intended::intended;

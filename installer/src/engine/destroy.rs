@@ -19,7 +19,8 @@ use castrum_blueprints::plan::{Plan, Progress, plan_destroy};
 use futures_util::StreamExt as _;
 
 use super::execute::{self, Effect};
-use super::{Engine, Outcome, RUN_LOOKS_AGAIN_MS, Run};
+use super::look::RUN_LOOKS_AGAIN_MS;
+use super::{Engine, Outcome, Run};
 
 /// What was removed and is still shown is asked for again after this time,
 const ASK_AGAIN_MS: u64 = 5_000;
@@ -64,21 +65,6 @@ impl Engine {
                 }
             }
             run.wait_for_removals(&plan, &mut observed, &mut removed).await;
-        }
-    }
-
-    /// How long what exists may go unseen.
-    fn stale_ms(&self) -> u64 {
-        self.sites.abilities().values().map(|abilities| abilities.stale_ms).max().unwrap_or(0)
-    }
-
-    async fn sleep_until(&self, at: Timestamp) {
-        if at > self.clock.now() {
-            tokio::select! {
-                biased;
-                () = self.clock.sleep_until(at) => {}
-                () = self.cancel.wait() => {}
-            }
         }
     }
 

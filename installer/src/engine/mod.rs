@@ -12,6 +12,7 @@
 
 mod destroy;
 mod execute;
+mod look;
 mod others;
 mod pace;
 mod recover;
@@ -82,14 +83,8 @@ pub struct Engine {
     pub cancel: Cancel,
 }
 
-/// Whoever has looked for so long does not look again.
-const LOOK_PATIENCE_MS: u64 = 60_000;
 /// News that come within this time are planned together.
 const GATHER_MS: u64 = 20;
-/// A place that cannot be seen is looked at again, after these pauses, before it counts as blind: by whoever only looks,
-const LOOK_AGAIN_MS: [u64; 3] = [500, 1_500, 4_000];
-/// and by a run, which could do nothing there.
-const RUN_LOOKS_AGAIN_MS: [u64; 9] = [500, 1_000, 2_000, 4_000, 8_000, 8_000, 8_000, 8_000, 8_000];
 /// A run in which nothing moves goes on for this long after the last deadline that there may have been.
 const STALL_MS: u64 = 60_000;
 /// Clocks go apart by less than this.
@@ -98,23 +93,6 @@ const SLEPT_MS: u128 = 10_000;
 const HEARTBEAT_MS: u64 = 10_000;
 
 impl Engine {
-    /// Looks at everything once: the places, and every master.
-    pub async fn observe(&self, desired: &Desired) -> Observed {
-        self.observe_again(desired, &LOOK_AGAIN_MS).await
-    }
-
-    async fn observe_again(&self, desired: &Desired, pauses: &[u64]) -> Observed {
-        let mut observed = Observed::default();
-        self.look(&mut observed, pauses).await;
-        self.fleet.reach(reaches(&desired.as_seen(&observed), &observed));
-        self.fleet.first_contact().await;
-        let mut heard = BTreeSet::new();
-        while let Some(news) = self.fleet.news().now_or_never() {
-            self.learn(&mut observed, news, &mut heard);
-        }
-        observed
-    }
-
     /// Takes in what is heard until something is, or until `until`.
     async fn hear(&self, observed: &mut Observed, until: Timestamp) {
         let mut heard: BTreeSet<NodeName> = observed.nodes.keys().cloned().collect();
@@ -126,28 +104,9 @@ impl Engine {
         self.learn(observed, news, &mut heard);
     }
 
-    async fn look(&self, observed: &mut Observed, pauses: &[u64]) {
-        let begun = self.clock.now();
-        let mut observation = self.sites.observe().await;
-        for pause in pauses.iter().copied() {
-            let long = self.clock.now().since(begun) >= LOOK_PATIENCE_MS;
-            if observation.blind.is_empty() || self.cancel.is_set() || long {
-                break;
-            }
-            self.clock.sleep_until(self.clock.now().plus(pause)).await;
-            observation = self.sites.observe().await;
-        }
-        observed.taken_at = self.clock.now();
-        observed.resources = observation.seen;
-        observed.blind = observation.blind;
-        let (resources, blind) = (observed.resources.len(), observed.blind.len());
-        let heard = observed.nodes.values().filter(|node| node.heard.is_some()).count();
-        self.events.say(What::Looked { resources, heard, blind });
-    }
-
     /// Goes on until nothing is left to do, nothing more can be done, or somebody asks to stop.
     pub async fn converge(&self, mut desired: Desired) -> Result<Outcome, EngineError> {
-        let mut observed = self.observe_again(&desired, &RUN_LOOKS_AGAIN_MS).await;
+        let mut observed = self.observe_for_run(&desired).await;
         observed.listening_since = Some(self.clock.now());
         let mut run = Run::new(self);
         run.heard.extend(
@@ -182,7 +141,7 @@ impl Engine {
                     return Ok(Outcome { progress, plan, observed });
                 }
                 if ended {
-                    run.look_again(&mut observed).await;
+                    run.look_again(&mut observed, &desired).await;
                     (confirmed, run.moved) = (true, true);
                     continue;
                 }
@@ -193,7 +152,7 @@ impl Engine {
             }
             confirmed = false;
             run.wait(&plan, &mut observed, &mut desired).await;
-            run.look_after_others(&mut observed).await;
+            run.look_after_others(&mut observed, &desired).await;
         }
     }
 
@@ -322,23 +281,6 @@ impl<'e> Run<'e> {
             touched,
             others,
         }
-    }
-
-    /// Looks at the places again. What this run touched so lately that its place may not show it yet stays as the run left it.
-    async fn look_again(&mut self, observed: &mut Observed) {
-        let (begun, mut left) = (self.engine.clock.now(), std::mem::take(&mut observed.resources));
-        self.engine.look(observed, &RUN_LOOKS_AGAIN_MS).await;
-        let sites = &self.engine.sites;
-        let stale_ms =
-            |path: &ResourcePath| sites.of(path).map_or(0, |provider| provider.abilities().stale_ms);
-        self.touched.retain(|path, at| begun.since(*at) < stale_ms(path));
-        for path in self.touched.keys() {
-            match left.remove(path) {
-                Some(seen) => observed.saw(seen),
-                None => observed.gone(path),
-            }
-        }
-        self.catch_up(observed);
     }
 
     /// Takes in what was heard meanwhile: whoever spoke while something else was waited for was not silent.

@@ -4,6 +4,7 @@
 //! they give the nodes, for as long as both go on. Whoever learns again and again that somebody gave a node something else looks
 //! again before it plans.
 
+use castrum_blueprints::desired::Desired;
 use castrum_blueprints::names::Timestamp;
 use castrum_blueprints::observed::Observed;
 use castrum_provider::News;
@@ -37,7 +38,7 @@ impl Run<'_> {
     }
 
     /// Looks at the places again if somebody else is at work, once nothing is under way here.
-    pub(super) async fn look_after_others(&mut self, observed: &mut Observed) {
+    pub(super) async fn look_after_others(&mut self, observed: &mut Observed, desired: &Desired) {
         if self.others.heard < OFTEN || !self.jobs.is_empty() {
             return;
         }
@@ -49,7 +50,7 @@ impl Run<'_> {
                 () = clock.sleep_until(last.plus(PAUSE_MS)) => {}
             }
         }
-        self.look_again(observed).await;
+        self.look_again(observed, desired).await;
         (self.others.heard, self.others.looked_at) = (0, Some(self.engine.clock.now()));
         self.moved = true;
     }

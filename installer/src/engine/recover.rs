@@ -4,7 +4,8 @@ use castrum_blueprints::desired::Desired;
 use castrum_blueprints::plan::{Progress, plan_recover};
 use castrum_blueprints::recover::Strangers;
 
-use super::{Engine, Outcome, RUN_LOOKS_AGAIN_MS, Run, reaches};
+use super::look::RUN_LOOKS_AGAIN_MS;
+use super::{Engine, Outcome, Run, reaches};
 use castrum_blueprints::observed::Observed;
 
 impl Engine {

@@ -1,5 +1,7 @@
 //! How members are: well, not well, or dead, which is for good.
 
+use std::collections::BTreeSet;
+
 use crate::desired::Desired;
 use crate::names::{ComponentName, NodeName, ResourceKind, ResourcePath};
 use crate::observed::{Heard, Observed};
@@ -77,15 +79,24 @@ fn is_hidden(observed: &Observed) -> bool {
 
 /// How many members of anything have a machine that may be there, and how many members there are.
 pub(in crate::plan) fn seats_there(desired: &Desired, observed: &Observed) -> (usize, usize) {
-    let mut seated: Vec<&NodeName> =
-        desired.charters.values().flat_map(|charter| charter.seats.keys()).collect();
-    seated.sort_unstable();
-    seated.dedup();
-    let there = |node: &&&NodeName| machine(desired, observed, node).is_some() || is_hidden(observed);
-    (seated.iter().filter(there).count(), seated.len())
+    let all = seated(desired).len();
+    (all - members_missed(desired, observed).len(), all)
 }
 
-/// Whether nothing depends any more on a machine, by the name of its node.
+/// The members of anything whose machine no place shows, though all places were seen.
+pub fn members_missed<'a>(desired: &'a Desired, observed: &Observed) -> BTreeSet<&'a NodeName> {
+    let missed = |node: &&NodeName| machine(desired, observed, node).is_none() && !is_hidden(observed);
+    seated(desired).into_iter().filter(missed).collect()
+}
+
+fn seated(desired: &Desired) -> BTreeSet<&NodeName> {
+    desired.charters.values().flat_map(|charter| charter.seats.keys()).collect()
+}
+
+/// Whether nothing depends any more on a machine, by the name of its node. Who is being let in may be a member already.
 pub(in crate::plan) fn may_vanish(desired: &Desired, node: &NodeName) -> bool {
-    seat_of(desired, node).is_none() && !desired.founders.values().any(|founder| founder == node)
+    let mut changes = desired.charters.values().filter_map(|charter| charter.change.as_ref());
+    seat_of(desired, node).is_none()
+        && !changes.any(|pending| pending.node == *node)
+        && !desired.founders.values().any(|founder| founder == node)
 }
