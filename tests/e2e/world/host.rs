@@ -1,8 +1,13 @@
 //! What this machine has of a cluster, counted without asking the provider: a double of anything would show here.
 
 use std::fs;
+use std::time::Duration;
 
-use super::World;
+use super::{World, until};
+
+/// Who has a name or a vote. An engine asks anew for its first certificate after 5 s, and each time is an entry with neither
+/// (swarmkit, `ca.RequestAndSaveNewCertificates`).
+const MEMBERS: &str = "node ls --format '{{if or .Hostname .ManagerStatus}}{{.Hostname}} {{.Status}}{{end}}'";
 
 /// What makes a cluster's nodes on this machine.
 #[derive(Debug, PartialEq, Eq)]
@@ -50,12 +55,15 @@ impl World {
     pub fn assert_nothing_double(&self) {
         let links = links(self.id().as_str());
         assert_eq!(self.machinery(), machinery(self.nodes().len()), "{links:#?}");
-        let swarm = self.docker("masters-1", "node ls --format '{{.Hostname}} {{.Status}}'");
-        let mut members: Vec<_> = swarm.lines().map(str::to_owned).collect();
-        members.sort();
         let mut declared: Vec<_> = self.nodes().iter().map(|node| format!("{node} Ready")).collect();
         declared.sort();
-        assert_eq!(members, declared, "the members of the swarm");
+        // A new leader knows of nobody how they are, until they have come to it.
+        until(Duration::from_mins(1), &format!("the members of the swarm to be {declared:?}"), || {
+            let swarm = self.docker("masters-1", MEMBERS);
+            let mut members: Vec<_> = swarm.lines().filter(|line| !line.is_empty()).collect();
+            members.sort_unstable();
+            if members == declared { Ok(()) } else { Err(swarm) }
+        });
     }
 }
 
