@@ -509,3 +509,19 @@ fn small_clusters_can_be_changed_too() {
         }
     });
 }
+
+#[test]
+fn an_ill_master_waits_for_one_that_comes_up_with_its_change_and_not_for_one_that_is_only_ill() {
+    let is_changed = |settles: &str, told: bool| {
+        let mut sketch = changed(&Sketch::whole(&camp()), &camp().set("runtime", "level", json!(2)));
+        sketch.phase("masters-1", "gauge", Phase::Settling);
+        sketch.phase("masters-2", settles, Phase::Settling);
+        sketch.observed.nodes.get_mut(&name("masters-2")).expect("known").told_at =
+            told.then_some(sketch.now);
+        ask_all_again(&mut sketch);
+        published(&sketch.plan()) == ["masters-1"]
+    };
+    assert!(!is_changed("panel", true));
+    assert!(is_changed("panel", false), "that was so before the run");
+    assert!(is_changed("gauge", true), "both may need the change");
+}

@@ -160,15 +160,21 @@ impl<'n, 'a> Masters<'n, 'a> {
                 && !charters::is_kept_out(self.around.desired, (other, standing.node), name)
         };
         interrupted.into_iter().any(|name| {
-            others().any(|(other, standing)| lacks(other, standing, name) || self.comes_up(other, standing))
+            others().any(|(other, standing)| lacks(other, standing, name) || self.comes_up(other, node))
         })
     }
 
-    /// Whether something was started on a master, and may still become healthy in time.
-    fn comes_up(&self, node: &NodeName, standing: &Standing<'_>) -> bool {
-        let mut all = standing.heard.into_iter().flat_map(|heard| heard.status.components.values());
-        all.any(|it| matches!(it.phase, Phase::Starting | Phase::Settling))
-            && !self.around.hope.is_stuck(node)
+    /// Whether a master was given something in this run, and may still become healthy with it in time. What does not come up on the
+    /// one that waits either may need its change for that.
+    fn comes_up(&self, node: &NodeName, waiting: &NodeName) -> bool {
+        let standings = self.around.standings;
+        let starting = |node: &NodeName| -> BTreeSet<&ComponentName> {
+            let all = standings[node].heard.into_iter().flat_map(|heard| &heard.status.components);
+            let those = all.filter(|(_, it)| matches!(it.phase, Phase::Starting | Phase::Settling));
+            those.map(|(name, _)| name).collect()
+        };
+        let told = standings[node].seen.is_some_and(|seen| seen.told_at.is_some());
+        told && !starting(node).is_subset(&starting(waiting)) && !self.around.hope.is_stuck(node)
     }
 
     /// Asks the checks for changes of all that would be interrupted, on every master where it is healthy. Where it is not,
