@@ -72,5 +72,6 @@ fn is_idle(seen: &NodeSeen, name: &ComponentName) -> bool {
     let done = heard.status.components.get(name).and_then(|status| status.seated);
     let order = manifest.orders.get(name);
     heard.status.content.as_ref() == Some(&manifest.content)
+        && seen.awaited().is_none()
         && order.is_none_or(|order| done == Some(order.serial))
 }
