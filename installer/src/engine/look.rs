@@ -33,7 +33,7 @@ impl Engine {
     pub(super) async fn observe_for_run(&self, desired: &Desired) -> Observed {
         let mut observed = Observed::default();
         self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
-        if self.awaits_machines(&members_missed(desired, &observed)).await {
+        if self.awaits_machines(&missed(desired, &observed)).await {
             self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
         }
         self.ask_masters(observed, desired).await
@@ -68,24 +68,24 @@ impl Engine {
         self.events.say(What::Looked { resources, heard, blind });
     }
 
-    /// Gives the places their time to show the machines of members. Whether they needed any.
-    async fn awaits_machines(&self, missed: &BTreeSet<&NodeName>) -> bool {
+    /// Gives the places their time to show the machines of members. Whether they are to be looked at again.
+    async fn awaits_machines(&self, missed: &BTreeSet<NodeName>) -> bool {
         let (since, stale_ms) = (self.clock.now(), self.stale_ms());
         if missed.is_empty() || stale_ms == 0 {
             return false;
         }
-        let wait = |node: &&NodeName| Blocked {
+        let wait = |node: &NodeName| Blocked {
             subject: format!("node {node}"),
             waits_for: format!("its place to show its machine, which may take {} s", stale_ms.div_ceil(1000)),
             gate: Gate::Machine,
             since,
             last_seen: "it is a member, and no machine of it is shown".to_owned(),
-            node: Some((*node).clone()),
+            node: Some(node.clone()),
             by_debt: false,
         };
         self.events.say(What::Waiting { blocked: missed.iter().map(wait).collect() });
         self.sleep_until(since.plus(stale_ms)).await;
-        true
+        !self.cancel.is_set()
     }
 
     /// How long what exists may go unseen.
@@ -107,9 +107,9 @@ impl Engine {
 impl Run<'_> {
     /// Looks at the places again.
     pub(super) async fn look_again(&mut self, observed: &mut Observed, desired: &Desired) {
-        let known = members_missed(desired, observed);
+        let known = missed(desired, observed);
         self.look(observed).await;
-        if self.engine.awaits_machines(&(&members_missed(desired, observed) - &known)).await {
+        if self.engine.awaits_machines(&(&missed(desired, observed) - &known)).await {
             self.look(observed).await;
         }
     }
@@ -130,4 +130,9 @@ impl Run<'_> {
         }
         self.catch_up(observed);
     }
+}
+
+/// A member that is to move is looked for where it is.
+fn missed(desired: &Desired, observed: &Observed) -> BTreeSet<NodeName> {
+    members_missed(&desired.as_seen(observed), observed).into_iter().cloned().collect()
 }
