@@ -12,16 +12,17 @@ const SEEDS: u64 = 100;
 /// Others that show what those do not: a change that has to be asked for again, masters that die while others leave, a manifest that
 /// cannot be given, a founder that dies before others have joined through it, a machine that is lost while its place shows the past,
 /// two runs that see places differently, nodes that join anew, two silent masters that are to go, and disks, clocks and powers that
-/// fail in rare moments; a member that its place does not show yet, and masters that are lost while they are let in or given keys.
-const MORE: [u64; 31] = [
+/// fail in rare moments; a member that its place does not show yet, and a master that is lost while it is let in.
+const MORE: [u64; 30] = [
     239, 361, 401, 481, 535, 1074, 1353, 1489, 1509, 1952, 1971, 2147, 2318, 2576, 2692, 2875, 2896, 3299,
-    3523, 3676, 3685, 8532, 8651, 16225, 60925, 62884, 62910, 64147, 68151, 68173, 69766,
+    3523, 3676, 3685, 8532, 8651, 16225, 60925, 62884, 62910, 64147, 68151, 69766,
 ];
 
 /// Lives in which something is found that is not mended yet, with what that is; who mends it takes the line out.
-///
-/// Two installers that no lock keeps apart replace the same node: the slower one removes the machine that the other has made.
-const OPEN: [(u64, &str); 2] = [
+const OPEN: [(u64, &str); 3] = [
+    // A new master that is not well yet gets its change while another one comes up with its own; no quorum is lost.
+    (68173, "masters are changed one at a time: masters-1, masters-3"),
+    // Two installers that no lock keeps apart replace the same node: the slower one removes the machine that the other has made.
     (61966, "who leaves is seen off: agents-1 was removed as a member of pool"),
     (73156, "who leaves is seen off: agents-2 was removed as a member of pool"),
 ];
