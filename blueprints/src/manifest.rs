@@ -494,6 +494,9 @@ pub struct HttpAssertion {
     /// `pointer` leads to a list with at least one element, and this is where in every element the value stands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
+    /// With `each`: only those elements count that have something here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub having: Option<String>,
     /// Nothing is expected at `pointer`: it is missing, null, or empty.
     #[serde(default, skip_serializing_if = "is_false")]
     pub absent: bool,

@@ -541,6 +541,9 @@ fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
     if http.pointer.is_none() && (expects || http.leads.is_some()) {
         return Some("`equals`, `each`, `absent` and `leads` need a `pointer`");
     }
+    if http.having.is_some() && http.each.is_none() {
+        return Some("`having` chooses among the elements of a list, and needs `each`");
+    }
     if http.own.is_some() != (http.leads.is_some() && http.each.is_some()) {
         return Some("who `leads` of a list is told by its `own` element, with `each`");
     }

@@ -26,6 +26,7 @@ fn what_quorum_stores_hold_is_taken_off_the_nodes_and_brought_back() {
     work_is_done(&world);
     put(&world, "legion", "tenth");
     world.inside("masters-1", SERVICES);
+    world.leave_a_stray_manager();
     let taken = taken(&world, &[]);
     let [item, swarm] = ["etcd", "swarm"].map(|component| item_of(&taken, component));
     assert!(swarm["content"]["services"] == 2 && swarm["content"]["configs"] == 20, "{taken}");

@@ -54,10 +54,10 @@ fn a_service_answers_while_every_engine_that_may_run_it_is_restarted() {
         let log = world.on(agent, "sudo journalctl -u castrum-agent --no-pager -o cat");
         assert!(log.contains("count=0") && log.contains("workload"), "{agent} was not drained\n{log}");
     }
-    let active = world.docker("masters-1", "node ls --format '{{.Hostname}} {{.Availability}}'");
+    let active = world.swarm_members("masters-1", "{{.Hostname}} {{.Availability}}");
     assert!(
-        !active.lines().any(|line| !line.starts_with("masters-") && !line.ends_with("Active")),
-        "{active}"
+        !active.iter().any(|line| !line.starts_with("masters-") && !line.ends_with("Active")),
+        "{active:?}"
     );
     // The faster the change, the fewer the questions: what counts is how long nobody answered.
     assert!(told.answered > LEAST && told.longest < GAP, "{told:?}");

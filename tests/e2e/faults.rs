@@ -32,6 +32,7 @@ const PARTIAL: i32 = 30;
 fn faults_in_the_middle_of_changes_cost_no_more_than_the_limits_allow() {
     let world = World::new("faults", GROUPS, "");
     eprintln!("made in {:?}", world.apply_well().took);
+    world.leave_a_stray_manager();
     let blueprint = fs::read_to_string(world.blueprint()).expect("a blueprint");
     let faults = Faults { blueprint, witness: Witness::of(&world), world: &world };
     faults.costs_little("killed in the middle of a change", Faults::kills);

@@ -90,10 +90,7 @@ fn runs_on(world: &World, nodes: &[&str]) {
 
 /// The members of the swarm, each with its state.
 fn members(world: &World) -> Vec<String> {
-    let told = world.docker("masters-1", "node ls --format '{{.Hostname}} {{.Status}} {{.Availability}}'");
-    let mut members: Vec<String> = told.lines().map(str::to_owned).collect();
-    members.sort();
-    members
+    world.swarm_members("masters-1", "{{.Hostname}} {{.Status}} {{.Availability}}")
 }
 
 fn ready(nodes: &[&str]) -> Vec<String> {

@@ -23,6 +23,7 @@ fn masters_come_are_lost_and_go_while_the_store_is_written_to() {
     let grown = world.apply_well();
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
     assert_eq!(managers(&world), 3);
+    world.leave_a_stray_manager();
     who_leads_the_swarm_is_seen(&world);
 
     // Agents are made while the lost master is still to be expelled, one of them at the address that this one had.
@@ -144,12 +145,10 @@ fn managers(world: &World) -> usize {
 }
 
 fn managers_by(world: &World, master: &str) -> usize {
-    let list = world.on(
-        master,
-        &format!("sudo {DOCKER} node ls --filter role=manager --format '{{{{.ManagerStatus}}}}'"),
-    );
-    assert!(list.lines().all(|line| matches!(line.trim(), "Leader" | "Reachable")), "{list}");
-    list.lines().count()
+    let mut list = world.swarm_members(master, "{{.Hostname}} {{.ManagerStatus}}");
+    list.retain(|line| !line.starts_with("agents-"));
+    assert!(list.iter().all(|line| line.ends_with(" Leader") || line.ends_with(" Reachable")), "{list:?}");
+    list.len()
 }
 
 /// A change leaves that one for last.

@@ -335,6 +335,9 @@ components:
             socket: /run/docker.sock
             url: "http://docker/nodes?filters=%7B%22role%22%3A%5B%22manager%22%5D%7D"
             pointer: ""
+            # Who has a vote. An engine asks anew for its first certificate after 5 s, and each time is a manager on the list that
+            # never comes (swarmkit, `ca.RequestAndSaveNewCertificates`).
+            having: /ManagerStatus
             each: /ManagerStatus/Reachability
             equals: reachable
             own: {at: /Description/Engine/Labels/castrum.node, equals: "{{node.name}}"}

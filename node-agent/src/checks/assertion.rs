@@ -128,7 +128,7 @@ fn judge(http: &HttpAssertion, answer: &Answer) -> (Verdict, String) {
         return judge_absent(pointer, seen);
     }
     match &http.each {
-        Some(each) => judge_each(pointer, (seen, each), http.equals.as_ref()),
+        Some(each) => judge_each(pointer, (seen, each), http),
         None => judge_value(pointer, seen, http.equals.as_ref()),
     }
 }
@@ -150,15 +150,19 @@ fn judge_absent(pointer: &str, seen: Option<&Value>) -> (Verdict, String) {
 fn judge_each(
     pointer: &str,
     (seen, each): (Option<&Value>, &str),
-    expected: Option<&Value>,
+    http: &HttpAssertion,
 ) -> (Verdict, String) {
-    let items = match seen.and_then(Value::as_array) {
-        Some(items) if !items.is_empty() => items,
-        _ => return (Verdict::Critical, format!("no list with anything in it at `{pointer}`")),
+    let counts = |item: &Value| {
+        http.having.as_ref().is_none_or(|having| item.pointer(having).is_some_and(|it| !it.is_null()))
     };
-    let places =
-        items.iter().enumerate().map(|(at, item)| (format!("{pointer}/{at}{each}"), item.pointer(each)));
-    let judged = places.map(|(place, seen)| judge_value(&place, seen, expected));
+    let all = seen.and_then(Value::as_array).into_iter().flatten();
+    let items: Vec<_> = all.enumerate().filter(|(_, item)| counts(item)).collect();
+    if items.is_empty() {
+        let having = http.having.as_ref().map(|having| format!(" that has `{having}`")).unwrap_or_default();
+        return (Verdict::Critical, format!("no list with anything in it{having} at `{pointer}`"));
+    }
+    let places = items.iter().map(|(at, item)| (format!("{pointer}/{at}{each}"), item.pointer(each)));
+    let judged = places.map(|(place, seen)| judge_value(&place, seen, http.equals.as_ref()));
     let bad = judged.into_iter().find(|(verdict, _)| *verdict != Verdict::Ok);
     bad.unwrap_or_else(|| (Verdict::Ok, format!("all {} of `{pointer}` are as expected", items.len())))
 }
@@ -293,6 +297,7 @@ mod tests {
             pointer: None,
             equals: None,
             each: None,
+            having: None,
             absent: false,
             leads: None,
             own: None,
@@ -367,6 +372,17 @@ mod tests {
         assert_eq!(ask(None, Some("/health"), Some(json!(true))).await.0, Verdict::Critical);
         assert_eq!(ask(None, Some("/health"), None).await.0, Verdict::Ok);
         assert_eq!(ask(None, Some("/other"), None).await.0, Verdict::Critical);
+    }
+
+    #[test]
+    fn of_a_list_only_those_count_that_have_what_is_asked_for() {
+        let told = json!({"url": "", "pointer": "", "having": "/vote", "each": "/vote/up", "equals": true});
+        let told: HttpAssertion = serde_json::from_value(told).unwrap();
+        let ask = |body: Value| judge(&told, &Answer { status: 200, body: body.to_string().into() });
+        assert_eq!(ask(json!([{}, {"vote": null}, {"vote": {"up": true}}])).0, Verdict::Ok);
+        assert_eq!(ask(json!([{}, {"vote": {"up": false}}])).1, "`/1/vote/up` is false, expected true");
+        assert_eq!(ask(json!([{"vote": {}}, {"vote": {"up": true}}])).0, Verdict::Critical);
+        assert_eq!(ask(json!([{}])).0, Verdict::Critical, "nobody counts");
     }
 
     #[test]

@@ -5,10 +5,6 @@ use std::time::Duration;
 
 use super::{World, until};
 
-/// Who has a name or a vote. An engine asks anew for its first certificate after 5 s, and each time is an entry with neither
-/// (swarmkit, `ca.RequestAndSaveNewCertificates`).
-const MEMBERS: &str = "node ls --format '{{if or .Hostname .ManagerStatus}}{{.Hostname}} {{.Status}}{{end}}'";
-
 /// What makes a cluster's nodes on this machine.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Machinery {
@@ -59,10 +55,8 @@ impl World {
         declared.sort();
         // A new leader knows of nobody how they are, until they have come to it.
         until(Duration::from_mins(1), &format!("the members of the swarm to be {declared:?}"), || {
-            let swarm = self.docker("masters-1", MEMBERS);
-            let mut members: Vec<_> = swarm.lines().filter(|line| !line.is_empty()).collect();
-            members.sort_unstable();
-            if members == declared { Ok(()) } else { Err(swarm) }
+            let members = self.swarm_members("masters-1", "{{.Hostname}} {{.Status}}");
+            if members == declared { Ok(()) } else { Err(members.join(", ")) }
         });
     }
 }

@@ -7,6 +7,7 @@ mod journal;
 mod nodes;
 mod process;
 mod site;
+mod swarm;
 mod turn;
 mod witness;
 
