@@ -134,9 +134,8 @@ fn a_holder_that_slept_beyond_its_lease_writes_nothing_more() {
 
 #[test]
 fn a_pin_that_was_under_way_all_the_time_is_refused() {
-    // The first is the taking, then come lock file, keyring and lock file again; the fifth pins a founder. A lease that is renewed in
-    // between would be one more.
-    sleeps_through_a_take_over(15, "before", "part=lease.json&skip=4");
+    // The third lock file pins a founder.
+    sleeps_through_a_take_over(15, "before", "part=lease.json&new=lock&skip=2");
 }
 
 #[test]

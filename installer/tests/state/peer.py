@@ -7,10 +7,12 @@ one request through at a time. It can also be told to fail in the ways that netw
       before    keep the request back until `open`      after   carry it out, and keep the answer back until `open`
       lose      carry it out, and answer 500            fail    answer 503
       careless  forget its conditions
+    with &new=FIELD only those match whose JSON has something there that none before had
   open    let go of whatever is kept back               waiting  how many are
   clear   forget all rules                              dump    everything that is stored
 """
 
+import io
 import json
 import sys
 import threading
@@ -20,6 +22,8 @@ from moto.core import DEFAULT_ACCOUNT_ID
 from moto.s3.models import s3_backends
 from moto.server import DomainDispatcherApplication, create_backend_app
 from werkzeug.serving import make_server
+from werkzeug.test import Client
+from werkzeug.wsgi import get_input_stream
 
 BUCKET = "clusters"
 
@@ -37,7 +41,9 @@ class Gate:
             body = json.dumps(getattr(self, path[3:])(**query)).encode()
             start_response("200 OK", [("Content-Length", str(len(body)))])
             return [body]
-        what = self.match(environ["REQUEST_METHOD"], path)
+        sent = get_input_stream(environ).read()
+        environ["wsgi.input"] = io.BytesIO(sent)
+        what = self.match(environ["REQUEST_METHOD"], path, sent)
         if what == "fail":
             start_response("503 Slow Down", [("Content-Length", "0")])
             return []
@@ -64,10 +70,15 @@ class Gate:
             body = list(self.moto(environ, begin))
         return *answer["head"], body
 
-    def match(self, method, path):
+    def match(self, method, path, sent):
         for rule in self.rules:
             if method != rule["method"] or rule["part"] not in path:
                 continue
+            if rule["new"]:
+                value = json.loads(sent).get(rule["new"])
+                if value in rule["had"]:
+                    continue
+                rule["had"].append(value)
             rule["seen"] += 1
             at = rule["seen"] - rule["skip"]
             if at > 0 and (rule["times"] == 0 or at <= rule["times"]):
@@ -80,9 +91,9 @@ class Gate:
         gate.wait()
         self.held -= 1
 
-    def rule(self, do, part, method="PUT", skip="0", times="1"):
+    def rule(self, do, part, method="PUT", skip="0", times="1", new=None):
         rule = {"do": do, "method": method, "part": part, "skip": int(skip), "times": int(times), "seen": 0}
-        self.rules.append(rule)
+        self.rules.append(rule | {"new": new, "had": [None]})
 
     def open(self):
         self.gate.set()
@@ -101,6 +112,8 @@ class Gate:
 
 server = make_server("127.0.0.1", 0, Gate(), threaded=True)
 s3_backends[DEFAULT_ACCOUNT_ID]["aws"].create_bucket(BUCKET, "us-east-1")
+# moto loads a service when it is first asked, which takes a busy machine longer than a client waits.
+Client(server.app).get(f"/{BUCKET}?list-type=2", base_url="http://s3.amazonaws.com")
 threading.Thread(target=server.serve_forever, daemon=True).start()
 print(server.server_port, flush=True)
 sys.stdin.read()

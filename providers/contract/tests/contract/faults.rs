@@ -217,11 +217,12 @@ async fn what_never_answers_is_given_up_and_killed() {
     let (folder, provider) = start(
         r#"
 open(sys.argv[0] + ".pids", "a").write(f"{os.getpid()}\n")
-for call in calls():
-    time.sleep(600)
+say(say="answer", id=next(calls())["id"], result=[])
+time.sleep(600)
 "#,
     )
     .await;
+    assert!(provider.preflight().await.is_empty(), "it has written who it is by now");
     let began = Instant::now();
     let failure = provider.ensure(&network()).await.expect_err("no answer");
     assert_eq!(failure.class, FailureClass::Transient);
