@@ -1,5 +1,6 @@
 //! Waits that come to an end: what can still come in a run is awaited, and nothing else is.
 
+use castrum_blueprints::event::What;
 use castrum_blueprints::names::{ResourceKind, ResourcePath, Timestamp};
 use castrum_blueprints::observed::Failed;
 use castrum_blueprints::plan::{Area, Progress};
@@ -100,6 +101,26 @@ fn a_member_that_its_place_does_not_show_yet_is_not_taken_for_dead() {
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         });
     }
+}
+
+#[test]
+fn who_asks_to_stop_does_not_wait_for_a_place_that_is_late() {
+    on_sim(async {
+        let faults = Faults { stale: 600_000, ..Faults::default() };
+        let rig = Rig::new(with_masters(5), Settings { faults, ..Settings::default() });
+        rig.apply().await.expect("rendered");
+        let (engine, heard, canceller) = rig.engine();
+        let begun = engine.clock.now();
+        let stop = async {
+            tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+            canceller.cancel();
+        };
+        let (outcome, ()) = tokio::join!(engine.converge(rig.desired()), stop);
+        assert_eq!((outcome.expect("rendered").progress, heard.started()), (None, Vec::new()));
+        assert!(engine.clock.now().since(begun) < 60_000, "it waited");
+        let looks = heard.all().iter().filter(|event| matches!(event.what, What::Looked { .. })).count();
+        assert_eq!(looks, 1);
+    });
 }
 
 #[test]

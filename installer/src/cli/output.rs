@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::{Arc, OnceLock};
 
+use castrum_blueprints::event::{Event, What};
 use castrum_blueprints::names::Timestamp;
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
@@ -96,6 +97,18 @@ fn color(global: &Global, terminal: bool) -> bool {
 
 fn width(fd: impl std::os::fd::AsFd) -> usize {
     tcgetwinsize(fd).map_or(WIDTH, |size| usize::from(size.ws_col).max(40))
+}
+
+/// Says what a look waits for, and nothing else of it.
+pub(super) struct Waits;
+
+impl Listener for Waits {
+    fn hear(&mut self, event: &Event) {
+        let What::Waiting { blocked } = &event.what else { return };
+        for wait in blocked {
+            note(&format!("{} waits for {}\n", wait.subject, wait.waits_for));
+        }
+    }
 }
 
 /// Whoever shows in plain lines what goes on before a run.

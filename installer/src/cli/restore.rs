@@ -29,9 +29,10 @@ use super::context::{Context, assumed_lock};
 use super::fault::{Fault, code};
 use super::hold::guard;
 use super::output;
-use super::run::{Deed, Preview, ask, carry_out, preflight, preview, refuse_without_keyring, run_id};
+use super::run::{Deed, Preview, ask, carry_out, preflight, preview_by, refuse_without_keyring, run_id};
 use crate::backup::{BackupError, Shelf, opener, whole};
 use crate::clock::SystemClock;
+use crate::engine::Engine;
 use crate::keyring::read_about;
 use crate::view::change_view::beside_text;
 use crate::view::restore_view::{RestoreView, restore_text};
@@ -44,7 +45,8 @@ pub(super) async fn restore(args: &Restore, global: &Global) -> Result<u8, Fault
     let _guard = guard(&context.project, &run, "restore")?;
     let pinned = context.existing_lock()?;
     let found = find_all(args, &context)?;
-    let preview = preview(&context, Some(pinned.clone())).await?;
+    // Whose machine is not seen now is left out for good.
+    let preview = preview_by(&context, Some(pinned.clone()), Engine::observe_for_run).await?;
     let mut lock = pinned.clone();
     make_room(&mut lock, &found, &given_up(&preview.desired, &preview.observed));
     let from = from_cluster(args)?;

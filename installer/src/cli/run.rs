@@ -61,6 +61,15 @@ pub(super) struct Preview {
 
 /// Looks at the cluster of `context`; nothing is written.
 pub(super) async fn preview(context: &Context, lock: Option<Lock>) -> Result<Preview, Fault> {
+    preview_by(context, lock, Engine::observe).await
+}
+
+/// The same, by this way of looking.
+pub(super) async fn preview_by(
+    context: &Context,
+    lock: Option<Lock>,
+    observe: impl AsyncFnOnce(&Engine, &Desired) -> Observed,
+) -> Result<Preview, Fault> {
     let exists = lock.is_some();
     let mut lock = assumed_lock(context, lock);
     let sites = context.sites(&lock).await?;
@@ -76,7 +85,7 @@ pub(super) async fn preview(context: &Context, lock: Option<Lock>) -> Result<Pre
         (None, None) => Arc::new(Nobody),
     };
     let observed = if exists {
-        let events = Events::new("look", Arc::clone(&clock), Vec::new());
+        let events = Events::new("look", Arc::clone(&clock), vec![Box::new(output::Waits)]);
         let (_, cancel) = Cancel::new();
         let engine = Engine {
             sites: sites.clone(),
@@ -86,7 +95,7 @@ pub(super) async fn preview(context: &Context, lock: Option<Lock>) -> Result<Pre
             events,
             cancel,
         };
-        engine.observe(&desired).await
+        observe(&engine, &desired).await
     } else {
         // Nothing was ever made: there is no label to look for.
         Observed { taken_at: clock.now(), ..Observed::default() }

@@ -30,7 +30,7 @@ impl Engine {
     }
 
     /// The same for whoever acts on it.
-    pub(super) async fn observe_for_run(&self, desired: &Desired) -> Observed {
+    pub(crate) async fn observe_for_run(&self, desired: &Desired) -> Observed {
         let mut observed = Observed::default();
         self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
         if self.awaits_machines(&missed(desired, &observed)).await {
