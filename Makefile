@@ -7,7 +7,7 @@ TRIPLE := x86_64-unknown-linux-gnu
 DIST := $(TARGET)/dist
 DEMO ?= blueprints/examples/local.yaml
 
-.PHONY: demo test test-aws test-nodes test-rest bench build built build-aws build-tests agent agent-next setup setup-test format lint clean-demo
+.PHONY: demo test test-quick test-nodes test-patient bench build build-aws build-tests agent agent-next setup setup-test format lint clean-demo
 # One after the other: the dependencies of `providers/aws` take one compiler of 7 to 8 GiB.
 .NOTPARALLEL:
 
@@ -18,39 +18,36 @@ demo: setup build
 clean-demo:
 	$(DIST)/castrum destroy $(DEMO) --yes
 
-test: setup-test format built
-	$(MAKE) test-nodes & nodes=$$!; $(MAKE) test-rest; rest=$$?; wait $$nodes && exit $$rest
+# Real nodes leave the processors idle for a third of the time, and starve all else for seconds when they boot: what has deadlines of
+# seconds runs before them, and only what can wait beside them.
+test: setup-test build-tests
+	$(MAKE) test-patient & patient=$$!; $(MAKE) --keep-going test-quick test-nodes; others=$$?; wait $$patient && exit $$others
+
+test-quick:
+	$(CARGO_TEST)
 
 test-nodes:
-	$(CARGO_TEST) --test '*2e'
+	$(CARGO_TEST) --test e2e
 
-# Real nodes leave the processors idle for a third of the time: all other tests run beside them, and are told of in one piece.
-test-rest:
-	nice $(CARGO_TEST) --lib --bins --test '*[!e]' --test '*[!2]e' >$(TARGET)/rest.txt 2>&1; rest=$$?; \
-		cat $(TARGET)/rest.txt; nice $(CARGO_TEST) --doc && exit $$rest
+# Told of in one piece, since others speak meanwhile.
+test-patient:
+	nice $(CARGO_TEST) --test aws --test worlds >$(TARGET)/patient.txt 2>&1; code=$$?; cat $(TARGET)/patient.txt; exit $$code
 
-# The SDK keeps one core busy for minutes, and comes first: the others build meanwhile, in a folder of their own.
-built:
-	$(MAKE) build-aws test-aws & aws=$$!; nice $(MAKE) build-tests; built=$$?; wait $$aws && exit $$built
-
-# Real nodes are made by the program that is built for tests anyway: a release would take all dependencies once more.
+# Tests run the programs that are built for them anyway: a release would take all dependencies once more.
+AWS := castrum-provider-aws
 TESTED := $(TARGET)/tested
-test-nodes test-rest: export CASTRUM_BIN := $(abspath $(TESTED)/castrum)
+test-quick test-nodes test-patient: export CASTRUM_BIN := $(abspath $(TESTED)/castrum)
+test-patient: export CASTRUM_PROVIDER_AWS := $(abspath $(TARGET)/debug/$(AWS))
 
-build-tests: agent agent-next
-	$(CARGO_TEST) --no-run
+# The SDK of AWS keeps one core busy for minutes at the end: the agents get the other.
+build-tests:
+	nice -n 19 $(MAKE) agent agent-next & agents=$$!; $(MAKE) lint; built=$$?; wait $$agents && exit $$built
+	$(LINTED) cargo build --workspace --bins --test '*'
 	install -D -t $(TESTED) $(TARGET)/debug/castrum $(DIST)/castrum-agent $(DIST)/castrum-agent-next
 
-# Built apart from all else, and in one profile for everything: program, lints and tests use the same build of the SDK.
-AWS := castrum-provider-aws
-SDK := $(TARGET)/sdk
-
 build-aws:
-	cargo build --package $(AWS) --target-dir $(SDK)
-	install -D --strip $(SDK)/debug/$(AWS) $(DIST)/$(AWS)
-
-test-aws: build-aws
-	$(LINTED) cargo test --package $(AWS) --target-dir $(SDK)
+	cargo build --package $(AWS)
+	install -D --strip $(TARGET)/debug/$(AWS) $(DIST)/$(AWS)
 
 bench: build
 	cargo run --release --package castrum-tests --bin bench
@@ -75,11 +72,10 @@ ARG := __CLIPPY_HACKERY__
 LINTED := env RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS="--no-deps$(ARG)--deny$(ARG)warnings$(ARG)"
 
 # Always of the same packages: of others, dependencies would be built with other features.
-CARGO_TEST = $(LINTED) cargo test --workspace --exclude $(AWS) --no-fail-fast
+CARGO_TEST = $(LINTED) cargo test --workspace --no-fail-fast
 
 lint: format
-	$(LINTED) cargo test --no-run --package $(AWS) --target-dir $(SDK)
-	$(CARGO_TEST) --no-run
+	$(CARGO_TEST) --no-run --lib --bins --test '*'
 
 format:
 	cargo fmt --all --check
