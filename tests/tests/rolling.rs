@@ -512,16 +512,23 @@ fn small_clusters_can_be_changed_too() {
 
 #[test]
 fn an_ill_master_waits_for_one_that_comes_up_with_its_change_and_not_for_one_that_is_only_ill() {
-    let is_changed = |settles: &str, told: bool| {
+    let is_changed = |settles: &str, told: &[(&str, u64)]| {
         let mut sketch = changed(&Sketch::whole(&camp()), &camp().set("runtime", "level", json!(2)));
         sketch.phase("masters-1", "gauge", Phase::Settling);
         sketch.phase("masters-2", settles, Phase::Settling);
-        sketch.observed.nodes.get_mut(&name("masters-2")).expect("known").told_at =
-            told.then_some(sketch.now);
+        for (node, ago) in told {
+            sketch.observed.nodes.get_mut(&name(node)).expect("known").told_at =
+                Some(Timestamp(sketch.now.0 - ago));
+        }
         ask_all_again(&mut sketch);
         published(&sketch.plan()) == ["masters-1"]
     };
-    assert!(!is_changed("panel", true));
-    assert!(is_changed("panel", false), "that was so before the run");
-    assert!(is_changed("gauge", true), "both may need the change");
+    assert!(!is_changed("panel", &[("masters-2", 1)]));
+    assert!(is_changed("panel", &[]), "that was so before the run");
+    assert!(is_changed("gauge", &[("masters-2", 1)]), "both may need the change");
+    assert!(is_changed("gauge", &[("masters-1", 1), ("masters-2", 0)]), "it was ill before");
+    assert!(
+        !is_changed("gauge", &[("masters-1", 1), ("masters-2", 1)]),
+        "it has only begun to start on both"
+    );
 }

@@ -165,16 +165,19 @@ impl<'n, 'a> Masters<'n, 'a> {
     }
 
     /// Whether a master was given something in this run, and may still become healthy with it in time. What does not come up on the
-    /// one that waits either may need its change for that.
+    /// one that waits either may need the change of both, unless it was only just opened there.
     fn comes_up(&self, node: &NodeName, waiting: &NodeName) -> bool {
-        let standings = self.around.standings;
-        let starting = |node: &NodeName| -> BTreeSet<&ComponentName> {
-            let all = standings[node].heard.into_iter().flat_map(|heard| &heard.status.components);
-            let those = all.filter(|(_, it)| matches!(it.phase, Phase::Starting | Phase::Settling));
-            those.map(|(name, _)| name).collect()
+        let (standing, waiting) = (&self.around.standings[node], self.around.standings[waiting].seen);
+        let Some(told_at) = standing.seen.and_then(|seen| seen.told_at) else { return false };
+        let starts = |phase: Phase| matches!(phase, Phase::Starting | Phase::Settling);
+        let was_ill = |name: &ComponentName| {
+            let Some(seen) = waiting else { return false };
+            let before = |(phase, since): &(Phase, Timestamp)| *phase == Phase::Failing || *since <= told_at;
+            seen.since.get(name).is_some_and(|(phase, _)| starts(*phase))
+                && (seen.told_at.is_none() || seen.striving.get(name).is_some_and(before))
         };
-        let told = standings[node].seen.is_some_and(|seen| seen.told_at.is_some());
-        told && !starting(node).is_subset(&starting(waiting)) && !self.around.hope.is_stuck(node)
+        let mut all = standing.heard.into_iter().flat_map(|heard| &heard.status.components);
+        all.any(|(name, it)| starts(it.phase) && !was_ill(name)) && !self.around.hope.is_stuck(node)
     }
 
     /// Asks the checks for changes of all that would be interrupted, on every master where it is healthy. Where it is not,
