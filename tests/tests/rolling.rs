@@ -516,6 +516,7 @@ fn an_ill_master_waits_for_one_that_comes_up_with_its_change_and_not_for_one_tha
         let mut sketch = changed(&Sketch::whole(&camp()), &camp().set("runtime", "level", json!(2)));
         sketch.phase("masters-1", "gauge", Phase::Settling);
         sketch.phase("masters-2", settles, Phase::Settling);
+        sketch.observed.nodes.values_mut().for_each(|seen| seen.told_at = None);
         for (node, ago) in told {
             sketch.observed.nodes.get_mut(&name(node)).expect("known").told_at =
                 Some(Timestamp(sketch.now.0 - ago));

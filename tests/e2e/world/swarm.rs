@@ -27,7 +27,8 @@ impl World {
         fs::write(&path, request(token.trim())).expect("written");
         let address = self.address("masters-1");
         let asked = Command::new("curl")
-            .args(["-sS", "--http2", "--insecure", "--noproxy", "*", "--max-time", "60", "--include"])
+            .args(["-sS", "--insecure", "--noproxy", "*", "--max-time", "60", "--include"])
+            .args(["--no-alpn", "--http2-prior-knowledge"])
             .args(["-H", "content-type: application/grpc", "--data-binary"])
             .arg(format!("@{}", path.display()))
             .arg(format!("https://{address}:2377/docker.swarmkit.v1.NodeCA/IssueNodeCertificate"))
