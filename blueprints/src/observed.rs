@@ -114,12 +114,6 @@ pub struct Heard {
 }
 
 impl Heard {
-    /// Whether it was said by this machine, and not by one before it.
-    fn is_of(&self, resource: &ResourceSeen) -> bool {
-        resource.path.name == self.status.node.as_str()
-            && resource.machine.as_ref().is_some_and(|machine| self.at >= machine.created_at)
-    }
-
     /// A time by the node's clock, by that of who heard it.
     pub fn by_our_clock(&self, at: Timestamp) -> Timestamp {
         Timestamp(self.at.0.saturating_sub(self.status.at.since(at)))
@@ -178,12 +172,8 @@ impl Observed {
             }
         }
         // Somebody else made another machine: what was known is of the one before.
-        if let Some(last) = seen.heard.take_if(|held| held.status.incarnation != status.incarnation) {
+        if seen.heard.as_ref().is_some_and(|held| held.status.incarnation != status.incarnation) {
             seen.made_anew();
-            // The machine that was to go is gone then, and what is at its path is not to be removed for it.
-            if self.leaving.remove(&status.node).is_some() {
-                self.resources.retain(|_, resource| !last.is_of(resource));
-            }
         }
         // It is not late for what the machine before it was given.
         if seen.is_anew && seen.heard.is_none() {

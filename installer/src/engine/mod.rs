@@ -28,7 +28,7 @@ use castrum_blueprints::desired::{Desired, DesiredNode};
 use castrum_blueprints::event::What;
 use castrum_blueprints::manifest::Peer;
 use castrum_blueprints::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_blueprints::observed::{Failed as StepFailed, Observed, Parting};
+use castrum_blueprints::observed::{Failed as StepFailed, Observed};
 use castrum_blueprints::plan::{Action, Debt, Plan, Planner, Progress, Step, Waiting};
 use castrum_blueprints::planted;
 use castrum_blueprints::render::RenderError;
@@ -469,9 +469,6 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
         }
         Effect::Turned(keys) => *desired = desired.clone().with_keys(keys),
         Effect::Replaced(node) | Effect::Stays(node) => *desired = desired.replaced(&node),
-        // It has another machine than the one that was cordoned, and nobody has seen that one off.
-        Effect::SeenOff(node, Parting::Lingers(_) | Parting::Gone)
-            if !observed.leaving.contains_key(&node) => {}
         Effect::SeenOff(node, parting) => observed.seen_off(&node, parting),
         Effect::Chartered(component, charter) => *desired = desired.with_charter(component, charter),
         Effect::RestoreEnded(component) => *desired = desired.restored(&component),
