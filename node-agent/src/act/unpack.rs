@@ -117,9 +117,11 @@ fn lay_down<R: Read>(entry: &mut Entry<'_, R>, place: &Path, mode: u32) -> io::R
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(place)?;
+    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(place)?;
+    // Programs have tens of MiB, which would go to the kernel in pieces of 8 KiB.
+    let mut file = io::BufWriter::with_capacity(64 << 10, file);
     io::copy(entry, &mut file)?;
-    file.set_permissions(Permissions::from_mode(mode))
+    file.into_inner()?.set_permissions(Permissions::from_mode(mode))
 }
 
 fn link_of<R: Read>(entry: &Entry<'_, R>) -> io::Result<PathBuf> {
