@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use castrum_blueprints::planted::{Bug, with};
-use castrum_tests::hunt::{Deed, Fault, Harm, Script, Tally, live};
+use castrum_tests::hunt::{Script, Tally, live};
 use castrum_tests::tell;
 
 /// How many lives every build lives through.
@@ -60,17 +60,21 @@ fn the_same_seed_gives_the_same_life() {
 /// A bug that is not found by then is not found.
 const MOST: u64 = 10_000;
 
-/// Whether a life has what a bug needs to show, where that is rare: other lives would be played in vain.
-fn may_show(bug: Bug, script: &Script) -> bool {
-    let deed = |is: fn(&Deed) -> bool| script.acts.iter().any(|act| is(&act.deed));
-    let fault = |is: fn(&Fault) -> bool| script.acts.iter().flat_map(|act| &act.faults).any(is);
+/// The life that a bug is looked for in first, where it takes many to show it. If it does not show there any more, the hunt goes on.
+fn last_found_in(bug: Bug) -> u64 {
     match bug {
-        Bug::DeadLast => fault(|fault| match fault {
-            Fault::Node(node, _, Harm::Lost) => node.as_str().starts_with("masters"),
-            _ => false,
-        }),
-        Bug::FormerDropped | Bug::TurnedOnceGiven | Bug::TurnedUnheard => deed(|deed| *deed == Deed::Rotate),
-        _ => true,
+        Bug::FormerDropped | Bug::SuccessorEarly | Bug::TurnedOnceGiven => 4,
+        Bug::OlderTaken | Bug::StartsTooEarly => 10,
+        Bug::BatchOneMore => 13,
+        Bug::PublicIgnored => 23,
+        Bug::RemovedRuns => 25,
+        Bug::DebtForgotten | Bug::RetriedForEver => 26,
+        Bug::NoSecondLook => 28,
+        Bug::TurnedUnheard => 53,
+        Bug::VainAwaited => 54,
+        Bug::WantUntold => 62,
+        Bug::DeadLast => 93,
+        _ => 0,
     }
 }
 
@@ -79,8 +83,8 @@ fn every_planted_bug_is_found() {
     let next = AtomicUsize::new(0);
     let hunt = || {
         while let Some(bug) = Bug::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let found = (0..MOST).filter(|seed| !is_open(*seed)).find_map(|seed| {
-                let script = Some(Script::draw(seed)).filter(|script| may_show(*bug, script))?;
+            let found = (last_found_in(*bug)..MOST).filter(|seed| !is_open(*seed)).find_map(|seed| {
+                let script = Script::draw(seed);
                 let life = with(*bug, || live(&script));
                 // What is found without it as well says nothing of it.
                 let finding = life.findings.first().filter(|_| live(&script).findings.is_empty())?;
