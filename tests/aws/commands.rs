@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use castrum::artifacts::Cache;
 use castrum_tests::moto::{Peer, environment, plant, wrapped};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -46,6 +47,8 @@ impl Desk {
             .current_dir(self.folder.path())
             .env("PATH", path)
             .env("HOME", self.folder.path())
+            // What is fetched and bundled here, real nodes need as well.
+            .env("XDG_CACHE_HOME", Cache::default_root().parent().unwrap())
             // A provider beside the command line comes before that in the folder.
             .envs(environment(&self.peer))
             .stdin(Stdio::null())
@@ -67,7 +70,7 @@ impl Desk {
     async fn first_call(&self, command: &mut Child) {
         while self.peer.calls().await.is_empty() {
             assert_eq!(command.try_wait().unwrap(), None, "it ended before its first call");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
@@ -78,7 +81,7 @@ impl Desk {
         let (out, all) = (Stdio::null(), Stdio::inherit());
         let mut apply = self.command("apply aws.yaml --yes").stdout(out).stderr(all).spawn().unwrap();
         while self.peer.calls().await.len() < calls && apply.try_wait().unwrap().is_none() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         apply.kill().unwrap();
         match apply.wait().unwrap().code() {

@@ -17,6 +17,7 @@ moto answers for EC2, load balancers, S3, STS and IAM. The gate adds what a real
 """
 
 import ctypes
+import functools
 import json
 import logging
 import os
@@ -36,7 +37,7 @@ os.environ.update(
     MOTO_EC2_ENABLE_INSTANCE_TYPE_VALIDATION="true",
 )
 
-from moto.core import DEFAULT_ACCOUNT_ID  # noqa: E402
+from moto.core import DEFAULT_ACCOUNT_ID, responses  # noqa: E402
 from moto.core.base_backend import BackendDict  # noqa: E402
 from moto.ec2.models import ec2_backends  # noqa: E402
 from moto.ec2.utils import EC2_PREFIX_TO_RESOURCE  # noqa: E402
@@ -53,6 +54,9 @@ from gatehouse.wire import Server  # noqa: E402
 
 EC2_PREFIX_TO_RESOURCE.update({"pg": "placement-group", "eipalloc": "elastic-ip", "nat": "natgateway"})
 REGION = "eu-central-1"
+# Half of the time of a call would go into listing moto's own methods, and its folders, which are the same every time.
+responses.method_names_from_class = functools.cache(responses.method_names_from_class)
+DomainDispatcherApplication.get_backend_for_host = functools.cache(DomainDispatcherApplication.get_backend_for_host)
 
 
 class World:

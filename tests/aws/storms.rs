@@ -9,6 +9,7 @@ use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::moto::{Camp, Peer, settings};
 use serde_json::{Value, json};
 
+use crate::kills::Command;
 use crate::life::{assert_same, changes};
 use crate::points::all_points;
 
@@ -105,26 +106,23 @@ async fn every_answer_to_a_change_is_lost() {
     losing(100).await;
 }
 
-/// What a command does where nothing is answered: it ends and says so, and nothing is changed for the worse.
-async fn unanswered(destroys: bool) {
-    let camp = Camp::new(Peer::start(), few()).await;
-    let empty = camp.peer.account().await;
-    camp.apply().await.0.progress.expect("it ended");
-    let whole = camp.peer.account().await;
-    camp.peer.faults(json!([{ "action": "*", "chance": 100, "when": "after", "close": true }])).await;
-    let outcome = if destroys { camp.destroy().await.0 } else { camp.apply().await.0 };
-    assert_eq!((outcome.progress, outcome.observed.blind.len()), (Some(Progress::Partial), 1));
-    assert!(outcome.observed.blind[0].reason.contains("got no answer"), "{:?}", outcome.observed.blind);
-    assert_same(&camp.peer.account().await, &whole);
-    camp.peer.calm().await;
-    let (outcome, _) = camp.destroy().await;
-    assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    assert_same(&camp.peer.account().await, &empty);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn where_nothing_is_answered_at_all_a_run_ends_and_says_so() {
-    tokio::join!(unanswered(false), unanswered(true));
+    let camp = Camp::new(Peer::start(), few()).await;
+    let empty = camp.peer.account().await;
+    Command::Apply.run(&camp).await;
+    let whole = camp.peer.account().await;
+    camp.peer.faults(json!([{ "action": "*", "chance": 100, "when": "after", "close": true }])).await;
+    let ((applied, _), (destroyed, _)) = tokio::join!(camp.apply(), camp.destroy());
+    for outcome in [applied, destroyed] {
+        let blind = outcome.observed.blind;
+        assert_eq!((outcome.progress, blind.len()), (Some(Progress::Partial), 1), "{blind:?}");
+        assert!(blind[0].reason.contains("got no answer"), "{blind:?}");
+    }
+    assert_same(&camp.peer.account().await, &whole);
+    camp.peer.calm().await;
+    Command::Destroy.run(&camp).await;
+    assert_same(&camp.peer.account().await, &empty);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
