@@ -7,7 +7,7 @@ TRIPLE := x86_64-unknown-linux-gnu
 DIST := $(TARGET)/dist
 DEMO ?= blueprints/examples/local.yaml
 
-.PHONY: demo test test-quick test-nodes test-patient bench build build-aws build-tests agent agent-next setup setup-test format lint clean-demo
+.PHONY: demo test test-quick test-aws test-worlds test-nodes bench build build-aws build-tests agent setup setup-test format lint clean-demo
 # One after the other: the dependencies of `providers/aws` take one compiler of 7 to 8 GiB.
 .NOTPARALLEL:
 
@@ -18,32 +18,33 @@ demo: setup build
 clean-demo:
 	$(DIST)/castrum destroy $(DEMO) --yes
 
-# Real nodes leave the processors idle for a third of the time, and starve all else for seconds when they boot: what has deadlines of
-# seconds runs before them, and only what can wait beside them.
 test: setup-test build-tests
-	$(MAKE) test-patient & patient=$$!; $(MAKE) --keep-going test-quick test-nodes; others=$$?; wait $$patient && exit $$others
+	@tests/parts.sh $(TARGET)/told
 
 test-quick:
 	$(CARGO_TEST)
 
+# These sleep for much of their time.
+test-aws:
+	$(CARGO_TEST) --test aws -- --test-threads 3
+
+test-worlds:
+	$(CARGO_TEST) --test worlds
+
 test-nodes:
 	$(CARGO_TEST) --test e2e
-
-# Told of in one piece, since others speak meanwhile.
-test-patient:
-	nice $(CARGO_TEST) --test aws --test worlds >$(TARGET)/patient.txt 2>&1; code=$$?; cat $(TARGET)/patient.txt; exit $$code
 
 # Tests run the programs that are built for them anyway: a release would take all dependencies once more.
 AWS := castrum-provider-aws
 TESTED := $(TARGET)/tested
-test-quick test-nodes test-patient: export CASTRUM_BIN := $(abspath $(TESTED)/castrum)
-test-patient: export CASTRUM_PROVIDER_AWS := $(abspath $(TARGET)/debug/$(AWS))
+test-quick test-aws test-worlds test-nodes: export CASTRUM_BIN := $(abspath $(TESTED)/castrum)
+test-aws: export CASTRUM_PROVIDER_AWS := $(abspath $(TARGET)/debug/$(AWS))
 
-# The SDK of AWS keeps one core busy for minutes at the end: the agents get the other.
+# Side by side: the SDK of AWS and the agent each end with minutes on one core.
 build-tests:
-	nice -n 19 $(MAKE) agent agent-next & agents=$$!; $(MAKE) lint; built=$$?; wait $$agents && exit $$built
+	$(MAKE) agent & beside=$$!; $(MAKE) lint; built=$$?; wait $$beside && exit $$built
 	$(LINTED) cargo build --workspace --bins --test '*'
-	install -D -t $(TESTED) $(TARGET)/debug/castrum $(DIST)/castrum-agent $(DIST)/castrum-agent-next
+	install -D -t $(TESTED) $(TARGET)/debug/castrum $(DIST)/castrum-agent
 
 build-aws:
 	cargo build --package $(AWS)
@@ -60,12 +61,6 @@ build: agent
 agent:
 	RUSTFLAGS="-C target-feature=+crt-static" cargo build --package castrum-agent --profile agent --target $(TRIPLE)
 	install -D $(TARGET)/$(TRIPLE)/agent/castrum-agent $(DIST)/castrum-agent
-
-# The same source under another version: what nodes are brought from one agent to another with, in tests.
-agent-next:
-	CASTRUM_AGENT_VERSION=0.1.0-next RUSTFLAGS="-C target-feature=+crt-static" \
-		cargo build --package castrum-agent --profile agent --target $(TRIPLE)
-	install -D $(TARGET)/$(TRIPLE)/agent/castrum-agent $(DIST)/castrum-agent-next
 
 # `cargo clippy` would go through all dependencies a second time, to check them only: here clippy looks on while tests are built.
 ARG := __CLIPPY_HACKERY__

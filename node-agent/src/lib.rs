@@ -17,11 +17,8 @@ pub mod paths;
 pub mod service;
 pub mod succession;
 
-/// The version of this agent. A build may name itself apart, so that two builds of one source are two programs.
-pub const VERSION: &str = match option_env!("CASTRUM_AGENT_VERSION") {
-    Some(version) => version,
-    None => env!("CARGO_PKG_VERSION"),
-};
+/// The version of this agent.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// An error and all that it came from, in a line.
 pub fn chain(error: &dyn std::error::Error) -> String {

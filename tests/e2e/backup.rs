@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::ended::{certificates_end, says_of_its_swarm};
 use crate::full::work_is_done;
-use crate::world::{APPLY, Cut, LARGE, Ran, World, of_step, until, whether};
+use crate::world::{APPLY, Cut, LARGE, Ran, World, catch, of_step, until, whether};
 
 const COMMAND: Duration = Duration::from_mins(1);
 /// A swarm that was founded anew has scheduled again what it holds, and engines have found each other.
@@ -148,7 +148,7 @@ fn what_is_founded_is_lost(world: &World) {
         let look = format!("ls -d /var/lib/castrum/docker/{path} 2>/dev/null || true");
         whether(!world.inside("masters-1", &look).is_empty())
     };
-    until(APPLY, "the swarm to be restored", || there("restoring"));
+    catch(APPLY, "the swarm to be restored", || there("restoring"));
     world.inside("masters-1", "systemctl stop castrum-agent.service");
     until(APPLY, "the swarm to be founded", || there("replaced-*/founded"));
     world.docker("masters-1", "swarm leave --force");
@@ -236,7 +236,7 @@ done' </dev/null >/run/counted 2>&1 &
 /// The agent that founds the swarm is killed while its script is at work: the next one waits for that, and begins none beside it.
 fn the_founders_agent_is_killed(world: &World) -> &'static str {
     let mut founder = None;
-    until(APPLY, "a master to found the swarm", || {
+    catch(APPLY, "a master to found the swarm", || {
         let founds = |master: &&&str| {
             let work = "ls -d /var/lib/castrum/docker/restoring 2>/dev/null || true";
             !world.inside(master, work).is_empty()
@@ -324,16 +324,9 @@ fn what_was_taken_comes_back(world: &World, name: &str) {
 }
 
 fn a_restore_that_is_killed_is_completed_by_an_apply(world: &World, name: &str) {
-    let restore = world.start(&["restore", name, "--yes"]);
-    let before = world.journal().0.len();
-    until(COMMAND, "a master to be told", || {
-        whether(
-            world.journal().0[before..]
-                .iter()
-                .any(|event| of_step(event, "step-started", "publish masters-1")),
-        )
-    });
-    restore.kill();
+    let mut restore = world.follow(&["restore", name, "--yes"]);
+    restore.reach("a master to be told", |event| of_step(event, "step-started", "publish masters-1"));
+    restore.run.kill();
     world.apply_well();
     as_it_was_taken(world);
 }

@@ -13,7 +13,7 @@ use castrum_provider::PowerState;
 use castrum_tests::tell;
 
 use crate::killed::{Moment, kill_when};
-use crate::world::{APPLY, Cut, Ran, Running, Witness, World, is, of_component, of_step, until};
+use crate::world::{APPLY, Cut, Followed, Ran, Running, Witness, World, is, of_component, of_step};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("public", "public-agent", 2)];
 /// As long as a busy machine needs for a restart, and short enough to be waited for.
@@ -91,20 +91,10 @@ impl Faults<'_> {
     }
 
     /// Starts an apply, and waits until one of these nodes has been given what it is to run next; which.
-    fn apply_until_turn(&self, group: &str) -> (Running, String) {
-        let before = self.world.journal().0.len();
-        let mut apply = self.world.start(&["apply", "--yes"]);
-        let turn = self.turn(before, &mut apply, group);
+    fn apply_until_turn(&self, group: &str) -> (Followed, String) {
+        let mut apply = self.world.follow(&["apply", "--yes"]);
+        let turn = apply.find("somebody's turn", |event| given(event, group));
         (apply, turn)
-    }
-
-    fn turn(&self, before: usize, apply: &mut Running, group: &str) -> String {
-        until(APPLY, "somebody's turn", || {
-            let journal = self.world.journal();
-            let given = journal.0[before..].iter().find_map(|event| given(event, group));
-            assert!(given.is_some() || !apply.has_ended(), "the run ended before: {}", journal.tail(20));
-            given.ok_or_else(|| "nobody".to_owned())
-        })
     }
 
     /// Which start of a component it is on each node that carries it, whatever befalls that.
@@ -126,15 +116,14 @@ impl Faults<'_> {
     /// A master without power in its turn, which the run switches on again; then a canary that stands still in its turn.
     fn deaths(&self) {
         self.declare(2, 2);
-        let before = self.world.journal().0.len();
         let (mut apply, master) = self.apply_until_turn("masters-");
         self.world.cut_power(&master);
         let looks = self.witness.looks();
-        let canary = self.turn(before, &mut apply, "public-");
+        let canary = apply.find("the turn of a canary", |event| given(event, "public-"));
         eprintln!("  {master} lost its power in its turn: {}", self.witness.since(looks));
         let other = self.starts("edge", "public-");
         self.world.set_power(&[&canary], PowerState::Paused);
-        let ran = apply.wait(APPLY);
+        let ran = apply.run.wait(APPLY);
         eprintln!("  {canary} stood still in its turn: code {} after {:?}", ran.code, ran.took);
         self.world.set_power(&[&canary], PowerState::On);
         let now = self.starts("edge", "public-");
@@ -154,7 +143,7 @@ impl Faults<'_> {
             let (apply, master) = self.apply_until_turn("masters-");
             self.world.cut(&master, cut);
             let (looks, before) = (self.witness.looks(), self.starts("etcd", "masters-"));
-            let ran = apply.wait(APPLY);
+            let ran = apply.run.wait(APPLY);
             let (seen, after) = (self.witness.since(looks), self.starts("etcd", "masters-"));
             self.world.heal();
             eprintln!("  {master} cut off ({cut:?}): code {} after {:?}; {seen}", ran.code, ran.took);

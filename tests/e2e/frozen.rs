@@ -7,60 +7,62 @@ use castrum_blueprints::event::What;
 use castrum_blueprints::names::NodeName;
 use castrum_provider::PowerState;
 
-use crate::world::{APPLY, LARGE, SMALL, World, of_step, until, whether};
+use crate::world::{APPLY, LARGE, Running, World, of_step};
 
-/// Short enough that the test need not wait for minutes, long enough for a busy machine.
-const LIMITS: &str = "limits: { boot: 30s, silence: 15s }\n";
+/// All others must boot within the time that the frozen ones are waited for, which takes them half a minute on a busy machine.
+const BOOT: &str = "limits: { boot: 75s }\n";
+const SILENCE: &str = "limits: { silence: 15s }\n";
 /// The exit code of a cluster that can be used, with something set aside.
 const PARTIAL: i32 = 30;
 
 #[test]
-fn a_frozen_agent_node_is_set_aside_and_finished_when_it_thaws() {
-    holds_up_nobody("frozen-agent", SMALL, "ensure here/machine/agents-1", |_| "agents-1".to_owned());
-}
-
-#[test]
-fn a_frozen_master_is_set_aside_while_the_others_are_a_majority() {
-    holds_up_nobody("frozen-master", LARGE, "ensure here/machine/masters-2", |_| "masters-2".to_owned());
+fn an_agent_and_a_master_frozen_at_their_boot_are_set_aside_and_finished_when_they_thaw() {
+    let (world, frozen) = (World::new("frozen-at-boot", LARGE, BOOT), ["agents-1", "masters-2"]);
+    let mut apply = world.follow(&["apply", "--yes"]);
+    for _ in frozen {
+        let made = apply.find("a machine that is to freeze", |event| {
+            frozen
+                .into_iter()
+                .find(|node| of_step(event, "step-done", &format!("ensure here/machine/{node}")))
+        });
+        world.set_power(&[made], PowerState::Paused);
+    }
+    hold_up_nobody(&world, apply.run, &frozen);
 }
 
 #[test]
 fn a_master_frozen_half_way_learns_what_was_published_meanwhile() {
-    let not_the_founder = |world: &World| {
-        let lock = Project::of(&world.blueprint()).read_lock().expect("a lock file").expect("it is there");
-        let founders: Vec<&str> = lock.founders.values().map(NodeName::as_str).collect();
-        let mut masters = world.nodes().iter().filter(|node| node.starts_with("masters-"));
-        masters
-            .rfind(|node| !founders.contains(&node.as_str()))
-            .expect("not all masters are founders")
-            .clone()
-    };
-    holds_up_nobody("frozen-half-way", LARGE, "found overlay", not_the_founder);
+    let world = World::new("frozen-half-way", LARGE, SILENCE);
+    let mut apply = world.follow(&["apply", "--yes"]);
+    apply.reach("the last founder", |event| of_step(event, "step-done", "found overlay"));
+    let lock = Project::of(&world.blueprint()).read_lock().expect("a lock file").expect("it is there");
+    let founders: Vec<&str> = lock.founders.values().map(NodeName::as_str).collect();
+    let mut masters = world.nodes().iter().filter(|node| node.starts_with("masters-"));
+    let frozen =
+        masters.rfind(|node| !founders.contains(&node.as_str())).expect("not all masters are founders");
+    world.set_power(&[frozen], PowerState::Paused);
+    hold_up_nobody(&world, apply.run, &[frozen]);
 }
 
-/// Freezes a node when a step is done, and lets it go on when the apply has ended without it.
-fn holds_up_nobody(name: &str, groups: &[(&str, &str, u32)], moment: &str, choose: fn(&World) -> String) {
-    let world = World::new(name, groups, LIMITS);
-    let apply = world.start(&["apply", "--yes"]);
-    until(APPLY, moment, || {
-        whether(world.journal().0.iter().any(|event| of_step(event, "step-done", moment)))
-    });
-    let frozen = choose(&world);
-    world.set_power(&[&frozen], PowerState::Paused);
+/// The apply ends without the frozen nodes, and the next one finishes them when they go on.
+fn hold_up_nobody(world: &World, apply: Running, frozen: &[&str]) {
     let ran = apply.wait(APPLY);
     assert_eq!(ran.code, PARTIAL, "{}", ran.tail());
-    eprintln!("{name}: partial after {:?}", ran.took);
-    let debt = debt_of(&world);
-    assert!(!debt.is_empty() && debt.iter().all(|(subject, _)| subject.contains(&frozen)), "{debt:?}");
-    assert!(debt.iter().all(|(_, reason)| !reason.is_empty()), "{debt:?}");
-    assert!(ran.stderr.contains(&frozen) || ran.stdout.contains(&frozen), "it is not shown\n{}", ran.tail());
-    let others: Vec<&str> = world.nodes().iter().map(String::as_str).filter(|node| *node != frozen).collect();
+    eprintln!("partial after {:?}", ran.took);
+    let debt = debt_of(world);
+    for (subject, reason) in &debt {
+        assert!(frozen.iter().any(|node| subject.contains(node)) && !reason.is_empty(), "{debt:?}");
+    }
+    for node in frozen {
+        assert!(debt.iter().any(|(subject, _)| subject.contains(node)), "{node} is not owed: {debt:?}");
+        assert!(ran.stderr.contains(node) || ran.stdout.contains(node), "it is not shown\n{}", ran.tail());
+    }
+    let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
+    let others: Vec<&str> = nodes.iter().copied().filter(|node| !frozen.contains(node)).collect();
     world.await_healthy(Duration::from_secs(10), &others, |_| true);
 
-    world.set_power(&[&frozen], PowerState::On);
-    let ran = world.apply_well();
-    eprintln!("{name}: whole after {:?}", ran.took);
-    let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
+    world.set_power(frozen, PowerState::On);
+    eprintln!("whole after {:?}", world.apply_well().took);
     world.await_healthy(Duration::from_secs(10), &nodes, |_| true);
     world.assert_nothing_double();
     world.destroy_well();

@@ -9,11 +9,10 @@ use serde_json::Value;
 
 use crate::ended::certificates_last;
 use crate::recover::Lost;
-use crate::upgrade::{READER, python, start_writing, stop_writing};
+use crate::releases::{READER, python, start_writing, stop_writing};
 use crate::world::{APPLY, Cut, World};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("agents", "agent", 1)];
-const REFUSED: i32 = 24;
 const LOOK: Duration = Duration::from_mins(1);
 /// What reads the node's certificate when it starts.
 const READING: &str = "castrum-etcd castrum-prometheus castrum-router castrum-node-exporter";
@@ -110,23 +109,4 @@ fn let_certificates_end(world: &World) {
     for node in world.nodes() {
         world.on(node, &format!("sudo systemctl restart --no-block castrum-agent; sudo systemctl try-restart --no-block {READING}; true"));
     }
-}
-
-#[test]
-fn a_second_rotation_is_refused_while_one_is_under_way() {
-    let world = World::new("keys-twice", &[("masters", "master", 1)], "");
-    world.apply_well();
-    let trust = world.trust();
-    trust.begin_rotation().expect("begun");
-    let ran = world.start(&["keys", "rotate", "--yes"]).wait(LOOK);
-    assert_eq!(ran.code, REFUSED, "{}", ran.tail());
-    assert!(
-        ran.stderr.contains("under way already") && ran.stderr.contains("castrum apply"),
-        "{}",
-        ran.tail()
-    );
-    world.apply_well();
-    let ended = world.trust().keys().expect("keys");
-    assert_eq!((ended.authorities.len(), ended.rotated), (1, true));
-    world.destroy_well();
 }

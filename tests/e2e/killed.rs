@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use castrum_blueprints::event::Event;
 
-use crate::world::{APPLY, SMALL, World, is, of_component, of_node, of_step, until, whether};
+use crate::world::{SMALL, World, is, of_component, of_node, of_step};
 
 /// What happens then, and by which event it is known.
 pub(crate) type Moment = (&'static str, fn(&Event) -> bool);
@@ -44,15 +44,7 @@ fn an_apply_killed_at_any_moment_is_completed_by_the_next() {
 
 /// Starts an apply, and kills it at a moment.
 pub(crate) fn kill_when(world: &World, moment: &str, is_now: fn(&Event) -> bool) {
-    let before = world.journal().0.len();
-    let mut apply = world.start(&["apply", "--yes"]);
-    let mut ended = false;
-    until(APPLY, moment, || {
-        ended = apply.has_ended();
-        let journal = world.journal();
-        whether(ended || journal.0[before..].iter().any(is_now))
-    });
-    let came = world.journal().0[before..].iter().any(is_now);
-    assert!(came, "the run ended before the moment when {moment}\n{}", apply.wait(APPLY).tail());
-    apply.kill();
+    let mut apply = world.follow(&["apply", "--yes"]);
+    apply.reach(moment, is_now);
+    apply.run.kill();
 }

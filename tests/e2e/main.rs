@@ -1,8 +1,8 @@
 //! Whole clusters of real nodes on this machine, made, hurt, healed and removed by the program that people use.
 //!
-//! Needs root and the built programs: `CASTRUM_BIN`, or `target/dist/castrum`, with `castrum-agent` and `castrum-agent-next`
-//! beside it. Two clusters are there at once, however many the test runner would begin; what a killed run left is removed by the
-//! next.
+//! Needs root and the built programs: `CASTRUM_BIN`, or `target/dist/castrum`, with `castrum-agent` beside it. Two clusters are
+//! there at once, however many the test runner would begin; what a killed run left is removed by the next. Tests begin in the order of
+//! their names: a long one at the end would run alone.
 
 mod backup;
 mod canary;
@@ -19,11 +19,11 @@ mod leaving;
 mod members;
 mod preflight;
 mod recover;
+mod releases;
 mod rogue;
 mod roles;
 mod succession;
 mod team;
 mod trust;
 mod twice;
-mod upgrade;
 mod world;

@@ -97,7 +97,7 @@ fn masters(world: &World, from: u32, to: u32) {
 fn write_on(world: &World) {
     let script = format!(
         "n=0; while [ ! -e /tmp/enough ]; do n=$((n+1)); \
-         {ETCDCTL} put written/$n $n >/dev/null 2>&1 && echo $n >>/tmp/written; sleep 0.1; done"
+         {ETCDCTL} put written/$n $n >/dev/null 2>&1 && echo $n >>/tmp/written; sleep 0.5; done"
     );
     world.on("masters-1", &format!("sudo systemd-run --quiet --unit=writer sh -c {}", quoted(&script)));
 }
@@ -146,7 +146,8 @@ fn managers(world: &World) -> usize {
 
 fn managers_by(world: &World, master: &str) -> usize {
     let mut list = world.swarm_members(master, "{{.Hostname}} {{.ManagerStatus}}");
-    list.retain(|line| !line.starts_with("agents-"));
+    // An agent that has become a manager has a status, and is counted.
+    list.retain(|line| !line.starts_with("agents-") || line.trim().contains(' '));
     assert!(list.iter().all(|line| line.ends_with(" Leader") || line.ends_with(" Reachable")), "{list:?}");
     list.len()
 }

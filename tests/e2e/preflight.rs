@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use castrum_blueprints::preflight::Subject;
 use serde_json::Value;
 
-use crate::world::{APPLY, World, until};
+use crate::world::{APPLY, World, catch};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 4)];
 const COMMAND: Duration = Duration::from_secs(20);
@@ -68,14 +68,14 @@ struct Machines(BTreeMap<String, u64>);
 impl Machines {
     /// Waits until all are made; their systems are still booting then.
     fn just_made(world: &World) -> Self {
-        until(MADE, "a lock file", || {
+        catch(MADE, "a lock file", || {
             let there = world.dir().join("castrum.lock").is_file();
             there.then_some(()).ok_or_else(String::new)
         });
         let folder = format!("/var/lib/castrum/local/{}/here/machine", world.id());
         let pid = |node: &String| {
             let mut pid = None;
-            until(MADE, "a machine", || {
+            catch(MADE, "a machine", || {
                 let text =
                     fs::read(format!("{folder}/{node}/init.json")).map_err(|error| error.to_string())?;
                 let init: Value = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
@@ -101,7 +101,7 @@ impl Machines {
 
     /// In a machine's network, with the tools of this machine.
     fn network(&self, node: &str, line: &str) {
-        until(COMMAND, line, || {
+        catch(COMMAND, line, || {
             let ran = self.enter(node, &["--net"], line).status().map_err(|error| error.to_string())?;
             ran.success().then_some(()).ok_or_else(|| ran.to_string())
         });

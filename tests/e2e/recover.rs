@@ -14,7 +14,7 @@ use castrum::trust::Trust;
 use castrum_blueprints::manifest::AGENT_PORT;
 use castrum_provider::PowerState;
 
-use crate::world::{APPLY, Ran, Running, World, block_on, of_step, until, whether};
+use crate::world::{APPLY, Ran, Running, World, block_on, catch, of_step, whether};
 
 const PAIR: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 const REFUSED: i32 = 24;
@@ -145,7 +145,7 @@ fn a_machine_that_contradicts_its_label_is_refused(world: &World, key: &Key) {
 
 fn killed_in_the_middle(world: &World, key: &Key) {
     let mut run = start(world, key, &["--yes", "--accept-host-keys"]);
-    until(SETTLE, "the master to be admitted anew", || {
+    catch(SETTLE, "the master to be admitted anew", || {
         let begun = |event: &_| of_step(event, "step-started", "readmit masters-1");
         whether(run.has_ended() || world.journal().0.iter().any(begun))
     });

@@ -9,7 +9,7 @@ use castrum_blueprints::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
 use castrum_blueprints::trust::node_dns;
 use castrum_blueprints::wire::JoinAnswer;
 
-use crate::world::{Running, World, program, until, whether};
+use crate::world::{Running, World, catch, program, whether};
 
 /// Longer than any answer is held back.
 const ANSWERED: Duration = Duration::from_secs(50);
@@ -66,7 +66,7 @@ pub struct Asked {
 impl Asked {
     /// Why it was refused by a run that heard of it; it must have been. The first may have looked before it asked.
     pub fn refused(mut self, run: impl Fn()) -> String {
-        until(ANSWERED, "an answer", || {
+        catch(ANSWERED, "an answer", || {
             run();
             whether(self.curl.has_ended())
         });

@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use crate::world::{APPLY, SMALL, World, until};
 
+/// The exit code of a safety guard.
+const REFUSED: i32 = 24;
+
 #[test]
 fn a_private_agent_and_a_public_one_change_their_roles() {
     let world = World::new("roles", SMALL, "limits: { canary: 1s }\n");
@@ -21,11 +24,24 @@ fn a_private_agent_and_a_public_one_change_their_roles() {
         said => Err(said),
     });
     // The next certificates are for the roles that the nodes have by now.
-    let rotated = world.start(&["keys", "rotate", "--yes"]).wait(APPLY);
-    assert_eq!(rotated.code, 0, "{}", rotated.tail());
+    a_rotation_under_way_refuses_a_second_and_is_finished_by_an_apply(&world);
     world.apply_well();
     assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "there was something left to do");
     world.destroy_well();
+}
+
+fn a_rotation_under_way_refuses_a_second_and_is_finished_by_an_apply(world: &World) {
+    world.trust().begin_rotation().expect("begun");
+    let ran = world.start(&["keys", "rotate", "--yes"]).wait(APPLY);
+    assert_eq!(ran.code, REFUSED, "{}", ran.tail());
+    assert!(
+        ran.stderr.contains("under way already") && ran.stderr.contains("castrum apply"),
+        "{}",
+        ran.tail()
+    );
+    world.apply_well();
+    let ended = world.trust().keys().expect("keys");
+    assert_eq!((ended.authorities.len(), ended.rotated), (1, true));
 }
 
 /// What the way in for everybody says of itself on a node, as a master hears it.

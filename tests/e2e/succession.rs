@@ -23,20 +23,22 @@ fn agents_succeed_each_other_and_one_that_does_not_come_up_makes_place_again() {
     world.apply_well();
     let (units, first) = (components(&world), agents(&world));
 
-    let next = program().with_file_name("castrum-agent-next");
+    // Agents are told apart by their digests, and what follows the end of a program is not run.
+    let built = fs::read(program().with_file_name("castrum-agent")).expect("the agent");
+    let next = write_program(&world, "next", &[&built[..], b"next"].concat());
     let ran = apply_with(&world, &next);
     assert_eq!(ran.code, 0, "{}", ran.tail());
     eprintln!("three nodes got another agent in {:?}", ran.took);
     let second = agents(&world);
-    let change = format!("{} -> {}", first["masters-1"].1.short(), second["masters-1"].1.short());
+    let change = format!("{} -> {}", first["masters-1"].short(), second["masters-1"].short());
     assert!(
         ran.stderr.contains("agent of ") && ran.stderr.contains(&change),
         "{change} is not shown\n{}",
         ran.stderr
     );
-    for (node, (version, digest)) in &second {
-        assert_eq!((version.as_str(), digest), ("0.1.0-next", &digest_of(&next)), "{node}");
-        assert_ne!(first[node].1, *digest, "{node}");
+    for (node, digest) in &second {
+        assert_eq!(*digest, digest_of(&next), "{node}");
+        assert_ne!(first[node], *digest, "{node}");
     }
     assert_eq!(components(&world), units, "something was restarted");
 
@@ -50,9 +52,7 @@ fn agents_succeed_each_other_and_one_that_does_not_come_up_makes_place_again() {
         assert_eq!((ran.code, agents(&world) == second), (0, true), "{verb}: {}", ran.tail());
     }
 
-    let broken = world.dir().join("broken");
-    fs::write(&broken, BROKEN).expect("a program");
-    fs::set_permissions(&broken, fs::Permissions::from_mode(0o755)).expect("executable");
+    let broken = write_program(&world, "broken", BROKEN.as_bytes());
     let ran = apply_with(&world, &broken);
     assert_eq!(ran.code, PARTIAL, "{}", ran.tail());
     eprintln!("a broken one was given up within {:?}", ran.took);
@@ -75,6 +75,13 @@ fn agents_succeed_each_other_and_one_that_does_not_come_up_makes_place_again() {
     world.destroy_well();
 }
 
+fn write_program(world: &World, name: &str, bytes: &[u8]) -> PathBuf {
+    let path = world.dir().join(name);
+    fs::write(&path, bytes).expect("a program");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("executable");
+    path
+}
+
 fn apply_with(world: &World, agent: &Path) -> Ran {
     let mut command = world.castrum_in(world.dir());
     command.args(["apply", "--yes"]).env("CASTRUM_AGENT", agent);
@@ -86,11 +93,13 @@ fn status(world: &World, node: &str) -> NodeStatus {
     serde_json::from_str(&text).expect("a status")
 }
 
-/// The version and the program of each node's agent, as it says itself.
-fn agents(world: &World) -> BTreeMap<String, (String, Digest)> {
+/// The program of each node's agent: what it says of itself, which must be what its process runs.
+fn agents(world: &World) -> BTreeMap<String, Digest> {
+    let process = "sha256sum /proc/$(systemctl show --property=MainPID --value castrum-agent.service)/exe";
     let said = world.nodes().iter().map(|node| {
-        let status = status(world, node);
-        (node.clone(), (status.agent_version, status.agent.expect("its program")))
+        let (said, runs) = (status(world, node).agent.expect("its program"), world.inside(node, process));
+        assert!(runs.starts_with(said.as_str()), "{node} says {said}, and runs {runs}");
+        (node.clone(), said)
     });
     said.collect()
 }

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::world::{APPLY, Running, SMALL, World, is, until, whether};
+use crate::killed::kill_when;
+use crate::world::{APPLY, Running, SMALL, World, is};
 
 /// The exit code of whoever comes second.
 const LOCKED: i32 = 12;
@@ -25,11 +26,7 @@ fn two_applies_in_one_folder_make_one_cluster() {
 fn two_copies_of_a_folder_make_one_cluster() {
     let world = World::new("copies", SMALL, "");
     // The lock file and the keyring are there, and no machine yet.
-    let mut apply = world.start(&["apply", "--yes"]);
-    until(APPLY, "the run to begin", || {
-        whether(apply.has_ended() || world.journal().0.iter().any(|event| is(event, "run-started")))
-    });
-    apply.kill();
+    kill_when(&world, "it has begun", |event| is(event, "run-started"));
     let copy = world.dir().join("copy");
     fs::create_dir_all(copy.join(".castrum")).expect("a folder");
     for file in ["cluster.yaml", "castrum.lock", ".castrum/keyring"] {

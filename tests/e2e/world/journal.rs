@@ -1,8 +1,62 @@
 //! The journal as a test reads it: while a run goes on, and afterwards.
 
-use std::path::Path;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom};
+use std::path::{Path, PathBuf};
 
 use castrum_blueprints::event::{Event, What};
+
+use super::{APPLY, Running, catch};
+
+const FILE: &str = ".castrum/journal.jsonl";
+
+/// A run whose events are read as they come, each once.
+pub struct Followed {
+    /// Its process.
+    pub run: Running,
+    path: PathBuf,
+    /// Bytes of the journal that are behind.
+    read: u64,
+}
+
+impl Followed {
+    pub(super) fn start(dir: &Path, start: impl FnOnce() -> Running) -> Self {
+        let path = dir.join(FILE);
+        let read = path.metadata().map_or(0, |file| file.len());
+        Self { run: start(), path, read }
+    }
+
+    /// Waits for the next event in which something is found. The run must not end before.
+    #[track_caller]
+    pub fn find<T>(&mut self, what: &str, find: impl Fn(&Event) -> Option<T>) -> T {
+        let found = catch(APPLY, what, || {
+            let ended = self.run.has_ended();
+            let found = std::iter::from_fn(|| self.line())
+                .find_map(|line| find(&serde_json::from_slice(&line).ok()?));
+            if found.is_some() || ended { Ok(found) } else { Err("nothing".to_owned()) }
+        });
+        let Some(found) = found else {
+            panic!("the run ended before `{what}`\n{}", self.run.said(-1).tail())
+        };
+        found
+    }
+
+    /// Waits for the next such event.
+    #[track_caller]
+    pub fn reach(&mut self, what: &str, is_it: impl Fn(&Event) -> bool) {
+        self.find(what, |event| is_it(event).then_some(()));
+    }
+
+    /// The next line, once it is whole.
+    fn line(&mut self) -> Option<Vec<u8>> {
+        let (mut file, mut line) = (File::open(&self.path).ok()?, Vec::new());
+        file.seek(SeekFrom::Start(self.read)).expect("a place in the journal");
+        let length = BufReader::new(file).read_until(b'\n', &mut line).expect("the journal is read");
+        line.pop_if(|last| *last == b'\n')?;
+        self.read += length as u64;
+        Some(line)
+    }
+}
 
 /// Events of all runs, in order.
 #[derive(Debug)]
@@ -10,8 +64,7 @@ pub struct Journal(pub Vec<Event>);
 
 impl Journal {
     pub(super) fn read(dir: &Path) -> Self {
-        let (events, _) =
-            castrum::project::read_journal(&dir.join(".castrum/journal.jsonl")).expect("a journal");
+        let (events, _) = castrum::project::read_journal(&dir.join(FILE)).expect("a journal");
         Self(events)
     }
 

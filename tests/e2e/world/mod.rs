@@ -21,8 +21,8 @@ use castrum_blueprints::names::ClusterId;
 
 pub use ground::Ground;
 pub use inside::Cut;
-pub use journal::{Journal, is, of_component, of_node, of_step};
-pub use process::{Ran, Running, until, whether};
+pub use journal::{Followed, Journal, is, of_component, of_node, of_step};
+pub use process::{Ran, Running, catch, until, whether};
 pub use site::block_on;
 use turn::Turn;
 pub use witness::Witness;
@@ -124,12 +124,19 @@ impl World {
         Running::start(command, &self.dir)
     }
 
+    /// The same, for whoever waits for a moment of the run.
+    pub fn follow(&self, words: &[&str]) -> Followed {
+        Followed::start(&self.dir, || self.start(words))
+    }
+
     /// Applies the blueprint, and waits for the end.
+    #[track_caller]
     pub fn apply(&self) -> Ran {
         self.start(&["apply", "--yes"]).wait(APPLY)
     }
 
     /// Applies the blueprint, which must succeed.
+    #[track_caller]
     pub fn apply_well(&self) -> Ran {
         let ran = self.apply();
         assert_eq!(ran.code, 0, "apply has failed\n{}", ran.tail());

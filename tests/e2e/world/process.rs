@@ -7,11 +7,25 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Between two looks at something that is awaited.
+/// Between two looks for a moment that passes,
 const LOOK: Duration = Duration::from_millis(20);
+/// and for what stays: a look may cost a tenth of a second of a processor, which the nodes lack then.
+const REST: Duration = Duration::from_millis(400);
 
-/// Looks until `look` finds something, at most this long; else it says what it saw.
-pub fn until<T>(within: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
+/// Looks until `look` finds something that stays, at most this long; else it says what it saw.
+#[track_caller]
+pub fn until<T>(within: Duration, what: &str, look: impl FnMut() -> Result<T, String>) -> T {
+    every(REST, within, what, look)
+}
+
+/// The same for a moment at which something is to be done before it has passed.
+#[track_caller]
+pub fn catch<T>(within: Duration, what: &str, look: impl FnMut() -> Result<T, String>) -> T {
+    every(LOOK, within, what, look)
+}
+
+#[track_caller]
+fn every<T>(pause: Duration, within: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + within;
     loop {
         match look() {
@@ -20,7 +34,7 @@ pub fn until<T>(within: Duration, what: &str, mut look: impl FnMut() -> Result<T
                 assert!(Instant::now() < deadline, "waited {within:?} for {what}; last seen: {seen}");
             }
         }
-        sleep(LOOK);
+        sleep(pause);
     }
 }
 
@@ -77,6 +91,7 @@ impl Running {
     }
 
     /// Waits for its end, at most this long.
+    #[track_caller]
     pub fn wait(mut self, within: Duration) -> Ran {
         let deadline = Instant::now() + within;
         let status = loop {
@@ -95,7 +110,7 @@ impl Running {
         self.child.wait().expect("a child of ours");
     }
 
-    fn said(&self, code: i32) -> Ran {
+    pub(super) fn said(&self, code: i32) -> Ran {
         let read = |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         Ran { code, stdout: read(&self.out), stderr: read(&self.err), took: self.started.elapsed() }
     }

@@ -132,6 +132,7 @@ impl World {
     }
 
     /// Waits until the masters hear every node of `nodes`, each new enough and healthy in all its components.
+    #[track_caller]
     pub fn await_healthy(&self, within: Duration, nodes: &[&str], fresh: impl Fn(&NodeStatus) -> bool) {
         until(within, "healthy nodes", || {
             let statuses = self.statuses();

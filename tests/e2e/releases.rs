@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum::project::Project;
 use castrum_blueprints::names::Digest;
 
-use crate::world::{APPLY, Ran, World, of_step, until, whether};
+use crate::world::{APPLY, Ran, World, catch, of_step, until, whether};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("agents", "agent", 1)];
 /// What is upgraded: an engine with its swarm and a store that have no way back, and two that have one.
@@ -120,13 +120,13 @@ fn a_bent_bundle_is_not_taken(world: &World, former: &Digest) {
         world.inside("agents-1", "systemctl show --property=InvocationID --value castrum-containerd.service")
     };
     let before = start();
-    let next = until(APPLY, "the next bundle to be pinned", || {
+    let next = catch(APPLY, "the next bundle to be pinned", || {
         let next = bundle(world, "containerd");
         if next == *former { Err(next.to_string()) } else { Ok(next) }
     });
     let masters = || world.nodes().iter().filter(|node| node.starts_with("masters-"));
     let is_unpacked = format!("test ! -d /opt/castrum/store/containerd-{} || echo yes", next.short());
-    until(APPLY, "every master to have unpacked it", || {
+    catch(APPLY, "every master to have unpacked it", || {
         whether(masters().all(|master| world.inside(master, &is_unpacked).contains("yes")))
     });
     masters().for_each(|master| world.bend(master, &next));
