@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 
 use castrum_blueprints::event::{Event, What};
 use castrum_blueprints::lock::Lock;
-use castrum_provider::PowerState;
+use castrum_blueprints::manifest::Manifest;
+use castrum_blueprints::names::NodeName;
+use castrum_provider::{PowerState, Publication};
 use castrum_tests::tell;
 
 use crate::killed::{Moment, kill_when};
-use crate::world::{APPLY, Cut, Followed, Ran, Running, Witness, World, is, of_component, of_step};
+use crate::world::{APPLY, Cut, Followed, Ran, Running, Witness, World, block_on, is, of_component, of_step};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("public", "public-agent", 2)];
 /// As long as a busy machine needs for a restart, and short enough to be waited for.
@@ -111,6 +113,30 @@ impl Faults<'_> {
             kill_when(self.world, moment, *is_now);
         }
         self.world.apply_well();
+        self.half_given();
+    }
+
+    /// What a kill leaves only by chance: the next manifest of a node is on one master, and the node listens to another.
+    fn half_given(&self) {
+        let (world, node): (_, NodeName) = (self.world, "public-2".parse().expect("a name"));
+        let silence = |master: &&str| {
+            let heard = block_on(world.master(master).watch(0)).expect("an answer").statuses;
+            heard.iter().find(|heard| heard.status.node == node).map_or(u64::MAX, |heard| heard.age_ms)
+        };
+        let other = ["masters-1", "masters-2", "masters-3"].into_iter().max_by_key(silence).expect("three");
+        let held = block_on(world.master(other).manifest(&node)).expect("its manifest");
+        let generation = held.generation + 1;
+        let manifest = Manifest { generation, ..world.trust().understood(&held).expect("one of ours") };
+        let next = world.trust().sign(&[Publication { manifest: manifest.into(), content: held.content }]);
+        let answer = block_on(world.master(other).publish(&next.expect("signed"))).expect("an answer");
+        assert!(answer.refused.is_empty(), "{answer:?}");
+        let planned = world.start(&["plan"]).wait(APPLY);
+        let holders =
+            || world.watch().iter().filter(|it| it.published[&node].generation == generation).count();
+        assert_eq!((planned.code, holders()), (0, 1), "who only looks changes nothing\n{}", planned.tail());
+        world.apply_well();
+        assert_eq!(holders(), 3);
+        world.await_healthy(QUIET, &[node.as_str()], |status| status.generation == generation);
     }
 
     /// A master without power in its turn, which the run switches on again; then a canary that stands still in its turn.

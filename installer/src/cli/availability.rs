@@ -21,6 +21,7 @@ use super::run::{Preview, ask, events, preview, refuse_without_keyring, run_id};
 use crate::cancel::Cancel;
 use crate::engine::{Engine, Outcome};
 use crate::events::Events;
+use crate::fleet::HandOn;
 use crate::trust::TrustedProject;
 use crate::view::change_view::Changes;
 use crate::view::plan_view::plan_text;
@@ -134,7 +135,8 @@ async fn set(wanted: Wanted<'_>, global: &Global) -> Result<u8, Fault> {
     consent(&wanted, (&seen, &forecast), global)?;
     context.project.write_lock(&lock)?;
     let (cancel, _interrupts) = interruptible(STOPPING);
-    let engine = engine(&context, (&seen, &lock), cancel, events(&context, &seen.clock, &run, global)?)?;
+    let engine =
+        engine(&context, &wanted.node, (&seen, &lock), cancel, events(&context, &seen.clock, &run, global)?)?;
     engine.events.say(What::RunStarted { verb: wanted.verb.to_owned(), cluster: lock.cluster.clone() });
     let (desired, forced) = (seen.desired, engine.cancel.clone());
     let outcome = tokio::select! {
@@ -168,12 +170,13 @@ fn as_pinned(context: &Context, lock: &Lock) -> Lock {
 /// What looks after one node alone. Of the blueprint nothing is begun by it, and nothing else is pinned.
 fn engine(
     context: &Context,
+    node: &NodeName,
     (seen, lock): (&Preview, &Lock),
     cancel: Cancel,
     events: Events,
 ) -> Result<Engine, Fault> {
     let trust = context.trust(&lock.cluster)?;
-    let fleet = fleet_of_run(context, lock, &seen.sites, &trust)?;
+    let fleet = fleet_of_run(context, lock, &seen.sites, &trust, HandOn::Of(node.clone()))?;
     let project = Arc::new(TrustedProject { trust, project: Arc::clone(&context.project) });
     let (sites, clock) = (seen.sites.clone(), Arc::clone(&seen.clock));
     Ok(Engine { sites, fleet, clock, project, events, cancel: cancel.bound_to(tenure(&context.project)) })

@@ -24,7 +24,7 @@ use crate::backup::Snapshots;
 use crate::clock::SystemClock;
 use crate::commands::validate::ReadBlueprintError;
 use crate::engine::Sites;
-use crate::fleet::{FleetOptions, RealFleet};
+use crate::fleet::{FleetOptions, HandOn, RealFleet};
 use crate::keyring::{KeyringFile, Unlock};
 use crate::project::Project;
 use crate::trust::Trust;
@@ -197,28 +197,30 @@ pub fn fleet_of_run(
     lock: &Lock,
     sites: &Sites,
     trust: &Arc<Trust>,
+    hand_on: HandOn,
 ) -> Result<Arc<dyn Fleet>, Fault> {
     if let Some(within) = sites.0.values().find_map(|provider| provider.within()) {
         return Ok(within.fleet);
     }
     let snapshots = Snapshots::of(lock, &context.project);
-    Ok(Arc::new(RealFleet::new(options(&lock.cluster, trust, snapshots)?)))
+    Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, hand_on, ..options(&lock.cluster, trust)? })))
 }
 
 /// The real nodes.
 pub fn real_fleet(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<RealFleet, Fault> {
-    Ok(RealFleet::new(options(cluster, trust, Snapshots::default())?))
+    Ok(RealFleet::new(options(cluster, trust)?))
 }
 
-fn options(cluster: &ClusterId, trust: &Arc<Trust>, snapshots: Snapshots) -> Result<FleetOptions, Fault> {
+fn options(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<FleetOptions, Fault> {
     let tls = trust.tls().map_err(|error| Fault::of(code::ERROR, &error))?;
     Ok(FleetOptions {
         cluster: cluster.clone(),
         trust: Arc::clone(trust),
         blobs: cache()?,
-        snapshots,
+        snapshots: Snapshots::default(),
         ssh: ssh_options()?,
         tls,
+        hand_on: HandOn::Nothing,
     })
 }
 

@@ -35,6 +35,7 @@ use super::saved::{Kept, keep, plan_digest};
 use crate::cancel::Cancel;
 use crate::engine::{Engine, Outcome, ProjectPort, Sites};
 use crate::events::{Events, Listener};
+use crate::fleet::HandOn;
 use crate::pin::{agent_here, pin, pin_images};
 use crate::project::{Journal, read_journal, runs};
 use crate::trust::{Trust, TrustedProject, unix_seconds};
@@ -415,7 +416,7 @@ impl Started {
         let sites = context.sites(&lock).await?;
         let desired = Desired { retry: preview.desired.retry, ..context.desired(&lock, &sites)? };
         let desired = desired.with_keys(keys(Some(&trust))?);
-        let (fleet, clock) = (fleet_of_run(context, &lock, &sites, &trust)?, clock(&sites));
+        let (fleet, clock) = (fleet_of_run(context, &lock, &sites, &trust, HandOn::All)?, clock(&sites));
         let (cancel, interrupts) = interruptible(STOPPING);
         let cancel = cancel.bound_to(tenure(project));
         let project: Arc<dyn ProjectPort> = Arc::new(TrustedProject { trust, project: Arc::clone(project) });

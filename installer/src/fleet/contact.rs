@@ -32,7 +32,7 @@ use crate::trust::chain;
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// A master that takes longer is stuck; it gets its manifests when it is back, and nobody waits for it.
-const PUBLISH: Duration = Duration::from_secs(5);
+pub(super) const PUBLISH: Duration = Duration::from_secs(5);
 /// But for what many bytes take on a slow way: so many go in a second.
 const A_SECOND: usize = 256 << 10;
 const CONNECT: Duration = Duration::from_secs(2);
@@ -180,7 +180,7 @@ impl Line {
 
     /// What the master is to be itself; `None` where it does not tell, or this version does not understand it.
     async fn held(&self) -> Result<Option<Manifest>, LinkError> {
-        match self.client.manifest().await {
+        match self.client.manifest(self.client.node()).await {
             Ok(signed) => Ok(self.shared.trust.understood(&signed)),
             Err(LinkError::Refused { .. }) => Ok(None),
             Err(error) => Err(error),
@@ -191,11 +191,14 @@ impl Line {
         let tell = |news| {
             let _ = self.shared.tell.send(news);
         };
+        let spread = || self.shared.spread.lock().unwrap_or_else(PoisonError::into_inner);
         let own = answer.published.contains_key(self.client.node());
         for (node, published) in answer.published {
+            spread().holds(self.client.node(), &node, published.generation);
             tell(News::Published(node, published));
         }
         for heard in answer.statuses {
+            spread().took(&heard.status.node, heard.status.generation);
             tell(News::Status(Box::new(heard.status), heard.age_ms));
         }
         if !answer.joins.is_empty() {

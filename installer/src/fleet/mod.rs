@@ -7,6 +7,7 @@ mod fill;
 mod leave;
 mod login;
 mod readmit;
+mod spread;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,10 +27,13 @@ use crate::link::ClientTls;
 use crate::trust::{Trust, denied};
 use contact::{Contact, Line};
 pub use readmit::Held;
+pub use spread::HandOn;
+use spread::Spread;
 
 /// The nodes of a real cluster.
 pub struct RealFleet {
     shared: Arc<Shared>,
+    hand_on: HandOn,
     contacts: Mutex<BTreeMap<NodeName, Contact>>,
     news: AsyncMutex<mpsc::UnboundedReceiver<News>>,
 }
@@ -44,6 +48,7 @@ struct Shared {
     tls: ClientTls,
     /// The newest manifest of each node that was published in this run.
     latest: Mutex<BTreeMap<NodeName, SignedManifest>>,
+    spread: Mutex<Spread>,
     sessions: AsyncMutex<BTreeMap<NodeName, Session>>,
     reaches: Mutex<BTreeMap<NodeName, Reach>>,
     /// What nodes held that joined with a keyring which was lost.
@@ -65,13 +70,15 @@ pub struct FleetOptions {
     pub ssh: SshOptions,
     /// The TLS configuration of this run.
     pub tls: ClientTls,
+    /// What is done at the first contact about manifests that only some masters have.
+    pub hand_on: HandOn,
 }
 
 impl RealFleet {
     /// A fleet that has contact to nobody yet.
     pub fn new(options: FleetOptions) -> Self {
         let (tell, news) = mpsc::unbounded_channel();
-        let FleetOptions { cluster, trust, blobs, snapshots, ssh, tls } = options;
+        let FleetOptions { cluster, trust, blobs, snapshots, ssh, tls, hand_on } = options;
         let shared = Shared {
             cluster,
             trust,
@@ -80,12 +87,13 @@ impl RealFleet {
             ssh,
             tls,
             latest: Mutex::new(BTreeMap::new()),
+            spread: Mutex::default(),
             sessions: AsyncMutex::new(BTreeMap::new()),
             reaches: Mutex::new(BTreeMap::new()),
             held: Mutex::new(BTreeMap::new()),
             tell,
         };
-        Self { shared: Arc::new(shared), contacts: Mutex::new(BTreeMap::new()), news: AsyncMutex::new(news) }
+        Self { shared: Arc::new(shared), hand_on, contacts: Mutex::default(), news: AsyncMutex::new(news) }
     }
 
     /// The lines to the masters that answered the last time.
@@ -144,6 +152,7 @@ impl Fleet for RealFleet {
         for tried in tries {
             tried.await;
         }
+        spread::hand_on(&self.shared, self.lines(), &self.hand_on).await;
     }
 
     async fn enroll(&self, enrollment: &Enrollment) -> Result<(), Failure> {

@@ -192,9 +192,9 @@ impl MasterClient {
         self.understood(&self.call(&call).await?)
     }
 
-    /// The manifest that the master holds for itself.
-    pub async fn manifest(&self) -> Result<SignedManifest, LinkError> {
-        self.get(format!("/v1/manifest/{}?after=0&wait=0", self.node), CALL).await
+    /// The manifest that the master holds for a node.
+    pub async fn manifest(&self, node: &NodeName) -> Result<SignedManifest, LinkError> {
+        self.get(format!("/v1/manifest/{node}?after=0&wait=0"), CALL).await
     }
 
     /// What the master says of itself.
