@@ -49,3 +49,12 @@ fn every_place_is_inside_its_line() {
         }
     }
 }
+
+#[test]
+fn a_check_that_chooses_among_elements_says_what_it_expects_of_each() {
+    let mut files = castrum_blueprints::stacks::files("swarm").expect("a stack");
+    let text = files.get_mut("stack.yaml").expect("its file");
+    *text = text.replace("each: /ManagerStatus/Reachability", "");
+    let refused = castrum_blueprints::stack::Stack::read(&files).expect_err("it is refused").to_string();
+    assert!(refused.contains("`having` chooses among the elements of a list, and needs `each`"), "{refused}");
+}
