@@ -7,7 +7,7 @@ TRIPLE := x86_64-unknown-linux-gnu
 DIST := $(TARGET)/dist
 DEMO ?= blueprints/examples/local.yaml
 
-.PHONY: demo test test-quick test-aws test-worlds test-nodes bench build build-aws build-tests agent setup setup-test format lint clean-demo
+.PHONY: demo test test-quick test-aws test-worlds test-nodes test-long bench build build-aws build-tests agent setup setup-test format lint clean-demo
 # One after the other: the dependencies of `providers/aws` take one compiler of 7 to 8 GiB.
 .NOTPARALLEL:
 
@@ -34,10 +34,14 @@ test-worlds:
 test-nodes:
 	$(CARGO_TEST) --test e2e
 
+# What does not fit into the hour of `make test`.
+test-long:
+	$(CARGO_TEST) --test e2e -- --ignored
+
 # Tests run the programs that are built for them anyway: a release would take all dependencies once more.
 AWS := castrum-provider-aws
 TESTED := $(TARGET)/tested
-test-quick test-aws test-worlds test-nodes: export CASTRUM_BIN := $(abspath $(TESTED)/castrum)
+test-quick test-aws test-worlds test-nodes test-long: export CASTRUM_BIN := $(abspath $(TESTED)/castrum)
 test-aws: export CASTRUM_PROVIDER_AWS := $(abspath $(TARGET)/debug/$(AWS))
 
 # Side by side: the SDK of AWS and the agent each end with minutes on one core.

@@ -35,11 +35,9 @@ await worlds
 
 for part in "${failed[@]}"; do
     echo "== \`make test-$part\` has failed; all that it said is in $told/$part.txt"
-    # Each panic with the first lines of its message and the last, where a program says how it has ended.
-    awk '/^(stack backtrace:|note: run with|---- |failures:|the end of the journal)|panicked at/ {
-             for (at = 1; at <= lines; at++) if (at <= 3 || at > lines - 8) print substr(line[at], 1, 240)
-             lines = 0; within = /panicked at/
-         }
-         within && NF { line[++lines] = $0 }' "$told/$part.txt"
+    # Of each panic the first lines, and those in which a run says what went wrong.
+    awk '/^(stack backtrace:|note: run with|---- |failures:)/ { line = 0 }
+         /panicked at/ { line = 1 }
+         line && (line++ <= 5 || /^ *(! |error)/) { print substr($0, 1, 300) }' "$told/$part.txt"
 done
 ((${#failed[@]} == 0))

@@ -76,6 +76,7 @@ fn what_quorum_stores_hold_is_taken_off_the_nodes_and_brought_back() {
 }
 
 #[test]
+#[ignore = "minutes for a rare way, which simulated worlds go as well: `make test-long`"]
 fn a_swarm_whose_founder_is_lost_is_founded_by_another_master() {
     let world = World::new("founder", LARGE, "limits: { silence: 10s }\n");
     world.apply_well();

@@ -69,6 +69,7 @@ fn masters_come_are_lost_and_go_while_the_store_is_written_to() {
 }
 
 #[test]
+#[ignore = "minutes for a rare way, which simulated worlds go as well: `make test-long`"]
 fn masters_get_other_names_all_at_once_and_the_store_and_the_swarm_go_on() {
     let world = World::new("renamed", &[("masters", "master", 3), ("agents", "agent", 1)], "");
     world.apply_well();
