@@ -141,9 +141,10 @@ impl Lock {
         self.availability.remove(node);
     }
 
-    /// Pins that a node whose machine is to go begins to leave.
-    pub fn begin_replacement(&mut self, node: &NodeName) {
+    /// Pins that a node whose machine is to go begins to leave. False if its machine is not to go, or not any more.
+    pub fn begin_replacement(&mut self, node: &NodeName) -> bool {
         self.parting.extend(self.replacing.get(node).cloned());
+        self.replacing.contains(node)
     }
 
     /// Writes down who is about to be seen off, since it is not declared any more.

@@ -408,7 +408,7 @@ impl ProjectPort for TrustedProject {
         self.project.update_lock(end).map_err(|error| denied(&error))
     }
 
-    async fn begin_replacement(&self, node: &NodeName) -> Result<(), Failure> {
+    async fn begin_replacement(&self, node: &NodeName) -> Result<bool, Failure> {
         let begin = |lock: &mut castrum_blueprints::lock::Lock| lock.begin_replacement(node);
         self.project.update_lock(begin).map_err(|error| denied(&error))
     }

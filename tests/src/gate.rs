@@ -361,7 +361,7 @@ impl ProjectPort for Gated<dyn ProjectPort> {
         self.gate.write(format!("lock file {component}"), self.inner.end_restore(component, id, again)).await
     }
 
-    async fn begin_replacement(&self, node: &NodeName) -> Result<(), Failure> {
+    async fn begin_replacement(&self, node: &NodeName) -> Result<bool, Failure> {
         self.gate.write(format!("lock file {node}"), self.inner.begin_replacement(node)).await
     }
 

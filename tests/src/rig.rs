@@ -304,9 +304,8 @@ impl ProjectPort for MemoryProject {
         Ok(())
     }
 
-    async fn begin_replacement(&self, node: &NodeName) -> Result<(), Failure> {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner).begin_replacement(node);
-        Ok(())
+    async fn begin_replacement(&self, node: &NodeName) -> Result<bool, Failure> {
+        Ok(self.lock.lock().unwrap_or_else(PoisonError::into_inner).begin_replacement(node))
     }
 
     async fn end_replacement(&self, node: &NodeName) -> Result<(), Failure> {

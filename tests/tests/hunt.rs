@@ -12,36 +12,25 @@ const SEEDS: u64 = 100;
 /// Others that show what those do not: a change that has to be asked for again, masters that die while others leave, a manifest that
 /// cannot be given, a founder that dies before others have joined through it, a machine that is lost while its place shows the past,
 /// two runs that see places differently, nodes that join anew, two silent masters that are to go, and disks, clocks and powers that
-/// fail in rare moments; a member that its place does not show yet, a master that is lost while it is let in, and a new one that is
-/// due while another comes up.
-const MORE: [u64; 31] = [
+/// fail in rare moments; a member that its place does not show yet, a master that is lost while it is let in, a new one that is due
+/// while another comes up, and two runs that replace one node.
+const MORE: [u64; 33] = [
     239, 361, 401, 481, 535, 1074, 1353, 1489, 1509, 1952, 1971, 2147, 2318, 2576, 2692, 2875, 2896, 3299,
-    3523, 3676, 3685, 8532, 8651, 16225, 60925, 62884, 62910, 64147, 68151, 68173, 69766,
+    3523, 3676, 3685, 8532, 8651, 16225, 60925, 61966, 62884, 62910, 64147, 68151, 68173, 69766, 73156,
 ];
-
-/// Lives in which something is found that is not mended yet, with what that is; who mends it takes the line out.
-const OPEN: [(u64, &str); 2] = [
-    // Two installers that no lock keeps apart replace the same node: the slower one removes the machine that the other has made.
-    (61966, "who leaves is seen off: agents-1 was removed as a member of pool"),
-    (73156, "who leaves is seen off: agents-2 was removed as a member of pool"),
-];
-
-fn is_open(seed: u64) -> bool {
-    OPEN.iter().any(|(open, _)| *open == seed)
-}
 
 #[test]
 fn nothing_is_found_in_lives_in_which_everything_goes_wrong() {
     let mut tally = Tally::default();
     let mut found = Vec::new();
-    for seed in (0..SEEDS).chain(MORE).chain(OPEN.map(|(seed, _)| seed)) {
+    for seed in (0..SEEDS).chain(MORE) {
         let life = live(&Script::draw(seed));
         found.extend(life.findings.first().map(|finding| (seed, finding.to_string())));
         tally.add(&life.tally);
     }
     tell(&tally);
     let again = "to see one again: cargo run -p castrum-tests --bin hunt -- --seed N";
-    assert_eq!(found, OPEN.map(|(seed, finding)| (seed, finding.to_owned())), "{again}");
+    assert_eq!(found, [], "{again}");
     assert!(tally.deaths > 20 && tally.restarts > 500, "the lives are too quiet: {tally}");
     assert!(tally.retries > 0, "no change was ever tried again: {tally}");
     assert_eq!(tally.faults.len(), 17, "some kind of fault never happened: {tally}");
@@ -83,7 +72,7 @@ fn every_planted_bug_is_found() {
     let next = AtomicUsize::new(0);
     let hunt = || {
         while let Some(bug) = Bug::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let found = (last_found_in(*bug)..MOST).filter(|seed| !is_open(*seed)).find_map(|seed| {
+            let found = (last_found_in(*bug)..MOST).find_map(|seed| {
                 let script = Script::draw(seed);
                 let life = with(*bug, || live(&script));
                 // What is found without it as well says nothing of it.

@@ -81,8 +81,8 @@ impl ProjectPort for Nobody {
         Err(unsupported())
     }
 
-    async fn begin_replacement(&self, _: &NodeName) -> Result<(), Failure> {
-        Ok(())
+    async fn begin_replacement(&self, _: &NodeName) -> Result<bool, Failure> {
+        Err(unsupported())
     }
 
     async fn end_replacement(&self, _: &NodeName) -> Result<(), Failure> {

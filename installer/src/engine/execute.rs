@@ -1,6 +1,6 @@
 //! Carrying out steps. Each becomes a job that ends with its effect, or with a classified failure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -155,8 +155,9 @@ pub trait ProjectPort: Send + Sync {
     /// chosen for it.
     async fn end_restore(&self, component: &ComponentName, id: &str, again: bool) -> Result<(), Failure>;
 
-    /// Writes into the lock file that a node whose machine is to be replaced begins to leave.
-    async fn begin_replacement(&self, node: &NodeName) -> Result<(), Failure>;
+    /// Writes into the lock file that a node whose machine is to be replaced begins to leave. False if it says by now that none
+    /// is: another run has seen to that.
+    async fn begin_replacement(&self, node: &NodeName) -> Result<bool, Failure>;
 
     /// Takes out of the lock file that a node's machine is to be replaced.
     async fn end_replacement(&self, node: &NodeName) -> Result<(), Failure>;
@@ -176,18 +177,19 @@ pub(super) fn jobs<'e>(
     (engine, pace): (&'e Engine, &Arc<Pace>),
     steps: Vec<Step>,
     (desired, observed): (&Desired, &Observed),
-    mut tickets: Tickets,
+    (mut tickets, replacing): (Tickets, &BTreeSet<NodeName>),
 ) -> Vec<Job<'e>> {
     let mut jobs: Vec<Job<'e>> = Vec::new();
     let mut publications = Vec::new();
     for Step { id, action, .. } in steps {
+        let replaced = action.node().filter(|node| replacing.contains(node));
         let work = match action {
             Action::Ensure(step) => {
                 let node = step.path.name.parse::<NodeName>().ok();
                 let boot_data = node.and_then(|node| tickets.remove(&node));
                 ensure(engine, Arc::clone(pace), step, boot_data).boxed()
             }
-            Action::Remove { path } => remove(engine, Arc::clone(pace), path).boxed(),
+            Action::Remove { path } => remove(engine, Arc::clone(pace), path, replaced).boxed(),
             Action::Enroll { node, .. } => {
                 within(STEP_DEADLINE, enroll(engine, node, desired, observed)).boxed()
             }
@@ -218,11 +220,11 @@ pub(super) fn jobs<'e>(
                 within(STEP_DEADLINE, turn_keys(engine, from, nodes)).boxed()
             }
             Action::EndReplacement { node } => within(STEP_DEADLINE, end_replacement(engine, node)).boxed(),
+            Action::Leave { node, leave: Leave::Stay } => within(STEP_DEADLINE, stay(engine, node)).boxed(),
             Action::Leave { node, leave } => {
                 let patience = u64::from(desired.limits.drain_seconds) * 1000;
                 let deadline = STEP_DEADLINE + Duration::from_millis(patience);
-                let replaced = desired.replacing.contains(&node);
-                within(deadline, depart(engine, (node, leave), (replaced, patience))).boxed()
+                within(deadline, see_off(engine, (node, leave), (replaced.is_some(), patience))).boxed()
             }
             Action::Publish { manifest, content } => {
                 publications.push((id, Publication { manifest, content }));
@@ -240,7 +242,7 @@ pub(super) fn jobs<'e>(
 pub(super) fn removal<'e>(engine: &'e Engine, pace: &Arc<Pace>, step: &Step) -> Job<'e> {
     match &step.action {
         Action::Remove { path } => {
-            job(step.id.clone(), remove(engine, Arc::clone(pace), path.clone()).boxed())
+            job(step.id.clone(), remove(engine, Arc::clone(pace), path.clone(), None).boxed())
         }
         _ => failed(step.id.clone(), Failure::new(FailureClass::Invalid, "a destroy only removes")),
     }
@@ -290,10 +292,23 @@ async fn ensure(
     Ok(Effect::Ensured(Box::new(seen), change))
 }
 
-async fn remove(engine: &Engine, pace: Arc<Pace>, path: ResourcePath) -> Result<Effect, Failed> {
+/// Removes a resource. The machine of a node that is `replaced` only while the lock file says so: after that, what is at its path is
+/// the next one.
+async fn remove(
+    engine: &Engine,
+    pace: Arc<Pace>,
+    path: ResourcePath,
+    replaced: Option<NodeName>,
+) -> Result<Effect, Failed> {
     let provider = engine.sites.of(&path).ok_or_else(|| no_site(&path))?;
     let lane = (path.site.clone(), None);
-    let removed = call((engine, pace), (lane, REMOVE_DEADLINE), || provider.remove(&path)).await?;
+    let remove = || async {
+        match &replaced {
+            Some(node) if !engine.project.begin_replacement(node).await? => Ok(Removed::Absent),
+            _ => provider.remove(&path).await,
+        }
+    };
+    let removed = call((engine, pace), (lane, REMOVE_DEADLINE), remove).await?;
     Ok(Effect::Removed(path, removed))
 }
 
@@ -424,21 +439,6 @@ async fn end_replacement(engine: &Engine, node: NodeName) -> Result<Effect, Fail
     Ok(Effect::Replaced(node))
 }
 
-/// Sees a node off. Of one that is to be replaced that is written down before, since it is asked of the masters.
-async fn depart(
-    engine: &Engine,
-    (node, leave): (NodeName, Leave),
-    (replaced, patience_ms): (bool, u64),
-) -> Result<Effect, Failure> {
-    if leave == Leave::Stay {
-        return stay(engine, node).await;
-    }
-    if replaced {
-        engine.project.begin_replacement(&node).await?;
-    }
-    see_off(engine, (node, leave), patience_ms).await
-}
-
 /// Takes back that a node leaves.
 async fn stay(engine: &Engine, node: NodeName) -> Result<Effect, Failure> {
     if engine.fleet.leave(&node, Leave::Stay).await?.members == 0 {
@@ -454,10 +454,14 @@ async fn stay(engine: &Engine, node: NodeName) -> Result<Effect, Failure> {
 async fn see_off(
     engine: &Engine,
     (node, leave): (NodeName, Leave),
-    patience_ms: u64,
+    (replaced, patience_ms): (bool, u64),
 ) -> Result<Effect, Failure> {
     let begun = engine.clock.now();
     loop {
+        // It is written down before masters are asked. Where another run is done with it, they would take the next machine for it.
+        if replaced && !engine.project.begin_replacement(&node).await? {
+            return Ok(Effect::SeenOff(node, Parting::Gone));
+        }
         let left = engine.fleet.leave(&node, leave).await?;
         if leave == Leave::Cordon {
             return Ok(Effect::SeenOff(node, Parting::Cordoned));

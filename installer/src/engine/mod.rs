@@ -132,7 +132,7 @@ impl Engine {
             run.waiting.note(&mut plan);
             run.tell(&plan);
             if !self.cancel.is_set() {
-                run.start(&plan, &seen, &observed).await;
+                run.start(&plan, (&seen, &desired.replacing), &observed).await;
             }
             if run.jobs.is_empty() {
                 let ended = plan.progress() != Progress::Pending;
@@ -311,7 +311,13 @@ impl<'e> Run<'e> {
         }
     }
 
-    async fn start(&mut self, plan: &Plan, desired: &Desired, observed: &Observed) {
+    /// Starts the steps that are not under way; `replacing` is whom the lock file names for that.
+    async fn start(
+        &mut self,
+        plan: &Plan,
+        (desired, replacing): (&Desired, &BTreeSet<NodeName>),
+        observed: &Observed,
+    ) {
         let fresh = self.fresh(plan);
         if fresh.is_empty() {
             return;
@@ -325,7 +331,8 @@ impl<'e> Run<'e> {
                 return;
             }
         };
-        for job in execute::jobs((self.engine, &self.pace), fresh, (desired, observed), tickets) {
+        for job in execute::jobs((self.engine, &self.pace), fresh, (desired, observed), (tickets, replacing))
+        {
             self.jobs.push(job);
         }
     }

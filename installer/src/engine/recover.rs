@@ -20,7 +20,7 @@ impl Engine {
             let plan = plan_recover(&desired, &observed, strangers, self.clock.now());
             run.tell(&plan);
             if !self.cancel.is_set() {
-                run.start(&plan, &desired, &observed).await;
+                run.start(&plan, (&desired, &desired.replacing), &observed).await;
             }
             if run.jobs.is_empty() {
                 let progress = plan.progress();

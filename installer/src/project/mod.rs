@@ -321,13 +321,13 @@ impl Project {
     }
 
     /// Changes the lock file; concurrent changes of this process follow one another.
-    pub fn update_lock(&self, change: impl FnOnce(&mut Lock)) -> Result<(), ProjectError> {
+    pub fn update_lock<T>(&self, change: impl FnOnce(&mut Lock) -> T) -> Result<T, ProjectError> {
         let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let path = self.lock_path();
         let missing = || ProjectError::Read { path, source: io::ErrorKind::NotFound.into() };
         let mut lock = self.read_lock()?.ok_or_else(missing)?;
-        change(&mut lock);
-        self.write_lock(&lock)
+        let changed = change(&mut lock);
+        self.write_lock(&lock).map(|()| changed)
     }
 
     /// The lock of the cluster; if there is none, its id is drawn now.
