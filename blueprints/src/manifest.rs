@@ -8,6 +8,7 @@
 //! [`ManifestHead`]. What a node compares with its own ledger it computes itself, from the fields that a process reads.
 
 mod none;
+mod signed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,6 +23,7 @@ use crate::charter::MemberChange;
 use crate::keys::Credentials;
 use crate::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use crate::preflight::Preflight;
+pub use signed::{HeadError, ManifestHead, SignedManifest};
 
 /// The version of the manifest's form; an agent refuses one it does not know.
 pub const MANIFEST_FORMAT: u32 = 1;
@@ -83,6 +85,9 @@ pub struct Manifest {
     /// What the node is asked to do about the members of a component, once.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub orders: BTreeMap<ComponentName, MemberOrder>,
+    /// Components that are to be as they were before the node's last change, with their digests of then.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub recall: BTreeMap<ComponentName, Digest>,
     /// The components whose wave has opened, in boot order.
     pub components: Vec<Arc<ComponentManifest>>,
 }
@@ -116,6 +121,19 @@ pub struct ProbationTerms {
     /// Components whose version before is let in nowhere any more: once another one was started, the node does not go back.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub for_good: BTreeSet<ComponentName>,
+    /// The nodes that get the change together, and go back from it together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub batch: Option<Batch>,
+}
+
+/// Agents that are given a change in the same round.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Batch {
+    /// Tells it from every other batch.
+    pub name: String,
+    /// The names of earlier ones of which a node was still being drained then: it goes back with these as well.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub beside: BTreeSet<String>,
 }
 
 impl Manifest {
@@ -131,6 +149,11 @@ impl Manifest {
         let restores: Vec<_> = components.iter().filter_map(|component| component.restore.as_ref()).collect();
         let content = digest_of(&(&self, digests, restores));
         Self { generation, content, probation, components, ..self }
+    }
+
+    /// The digest that one of its components is to be applied with: its own, unless it is recalled.
+    pub fn applied<'a>(&'a self, component: &'a ComponentManifest) -> &'a Digest {
+        self.recall.get(&component.name).unwrap_or(&component.digest)
     }
 
     /// A component, and those of the node that it requires, through however many others.
@@ -166,67 +189,6 @@ impl Manifest {
         let founded = self.components.iter().filter(|component| component.membership.is_some());
         founded.map(|component| &component.name).filter(move |name| above.contains(name))
     }
-}
-
-/// What a relay understands of a manifest, whichever version of Castrum wrote it; all else is the node's business.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct ManifestHead {
-    /// The version of the form of all else.
-    pub format_version: u32,
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The node that it is for.
-    pub node: NodeName,
-    /// What that node is for.
-    pub role: Role,
-    /// Its number.
-    pub generation: u64,
-    /// The digest of all but the generation.
-    pub content: Digest,
-    /// The agent that the node shall run, and that understands all else.
-    pub agent: Blob,
-    /// The masters.
-    pub masters: Vec<Peer>,
-    components: Vec<ComponentHead>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct ComponentHead {
-    #[serde(default)]
-    bundle: Option<Blob>,
-    #[serde(default)]
-    restore: Option<RestoreHead>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct RestoreHead {
-    snapshot: Blob,
-}
-
-impl ManifestHead {
-    /// The blobs that the node needs, its agent among them.
-    pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
-        let needed = self.components.iter().flat_map(|component| {
-            component.bundle.iter().chain(component.restore.as_ref().map(|restore| &restore.snapshot))
-        });
-        needed.chain([&self.agent])
-    }
-
-    /// Those of them that data is to be restored from.
-    pub fn snapshots(&self) -> impl Iterator<Item = &Blob> {
-        self.components.iter().filter_map(|component| Some(&component.restore.as_ref()?.snapshot))
-    }
-}
-
-/// Why the head of a manifest is not taken.
-#[derive(Debug, thiserror::Error)]
-pub enum HeadError {
-    /// The signed bytes are not a manifest.
-    #[error("understand the head of the manifest")]
-    Form(#[source] serde_json::Error),
-    /// What is said outside is not what was signed inside.
-    #[error("its {0} is not what was signed")]
-    Outside(&'static str),
 }
 
 /// A node that others talk to.
@@ -554,37 +516,6 @@ pub struct Check {
     /// Whether it says if masters may be changed now, and nothing of whether the component is healthy.
     #[serde(default, skip_serializing_if = "is_false")]
     pub for_changes: bool,
-}
-
-/// A manifest as it travels: its exact bytes and the keyring's signature over them (Ed25519, RFC 8032).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SignedManifest {
-    /// The node, repeated outside so that a relay need not read the inside.
-    pub node: NodeName,
-    /// The generation, repeated likewise.
-    pub generation: u64,
-    /// [`Manifest::content`], repeated likewise.
-    pub content: Digest,
-    /// The manifest as JSON; the signature is over these bytes.
-    pub manifest: String,
-    /// The signature, in base64.
-    pub signature: String,
-}
-
-impl SignedManifest {
-    /// The head of what was signed, if that is what is said outside. Whether it was signed is not looked at.
-    pub fn head(&self) -> Result<ManifestHead, HeadError> {
-        let head: ManifestHead = serde_json::from_str(&self.manifest).map_err(HeadError::Form)?;
-        let outside = [
-            ("node", head.node == self.node),
-            ("generation", head.generation == self.generation),
-            ("content", head.content == self.content),
-        ];
-        match outside.into_iter().find(|(_, same)| !same) {
-            Some((what, _)) => Err(HeadError::Outside(what)),
-            None => Ok(head),
-        }
-    }
 }
 
 #[cfg(test)]

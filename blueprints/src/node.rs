@@ -20,6 +20,7 @@ mod decide;
 mod facts;
 mod offer;
 mod probation;
+mod recall;
 #[cfg(test)]
 mod tests;
 
@@ -32,3 +33,4 @@ pub use facts::{
 };
 pub use offer::{Offer, judge_offer};
 pub use probation::{Ill, Probation, Standing, changed, is_tried};
+pub use recall::{recalled, way_back};

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::availability::AvailabilityStatus;
+use crate::manifest::Batch;
 use crate::names::{ClusterId, ComponentName, Digest, NodeName, Timestamp};
 use crate::node::GivenUp;
 use crate::preflight::Report;
@@ -57,6 +58,9 @@ pub struct NodeStatus {
     /// The change that the node went back from, until something newer comes: what it runs is what it ran before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fell_back: Option<FellBack>,
+    /// What it could be recalled to from its last change, as long as it was given nothing else.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub way_back: Option<WayBack>,
     /// How far the node is with its availability, if that is not simply active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityStatus>,
@@ -89,6 +93,15 @@ impl CertificateUse {
             Self::Authority => "authority",
         }
     }
+}
+
+/// The way back from a change that a node got in a batch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WayBack {
+    /// That batch.
+    pub batch: Batch,
+    /// What the change made otherwise on this node, with the digests of what was applied before.
+    pub before: BTreeMap<ComponentName, Digest>,
 }
 
 /// A change that a node went back from, since it did not become well with it.

@@ -13,9 +13,11 @@ use std::sync::Arc;
 use castrum_blueprints::availability::Asked;
 use castrum_blueprints::manifest::{Manifest, SignedManifest};
 use castrum_blueprints::names::{ComponentName, Digest, NodeName, Timestamp};
-use castrum_blueprints::node::{Ill, Offer, Restored, UnitState, changed, is_tried, judge_offer};
+use castrum_blueprints::node::{
+    Ill, Offer, Restored, UnitState, changed, is_tried, judge_offer, recalled, way_back,
+};
 use castrum_blueprints::preflight::Report;
-use castrum_blueprints::status::FellBack;
+use castrum_blueprints::status::{FellBack, WayBack};
 use serde::{Deserialize, Serialize};
 
 use crate::act::files::{FileError, read_if_there, write_whole};
@@ -162,6 +164,9 @@ pub struct Ledger {
     /// That it went back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fell_back: Option<FellBack>,
+    /// The one that the node was well with before a change that came in a batch, while it may be recalled to that, or is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<SignedManifest>,
     /// The digest of the unit files that the service manager last read.
     pub units_loaded: Option<Digest>,
     /// What the machine lacks, as it was last measured.
@@ -178,6 +183,7 @@ pub struct Book {
     ledger: Ledger,
     manifest: Option<Arc<Manifest>>,
     before: Option<Arc<Manifest>>,
+    former: Option<Arc<Manifest>>,
 }
 
 impl Book {
@@ -189,6 +195,7 @@ impl Book {
             preflight: None,
             before: None,
             fell_back: None,
+            former: None,
             units_loaded: None,
             components: BTreeMap::new(),
         };
@@ -200,14 +207,13 @@ impl Book {
         if ledger.format_version != LEDGER_FORMAT {
             return Err(LedgerError::Format { found: ledger.format_version });
         }
-        let mut book = Self { path: path.to_owned(), ledger, manifest: None, before: None };
+        // These were verified when they were accepted, maybe by a key that is not trusted any more.
+        let [before, former] = [&ledger.before, &ledger.former]
+            .map(|signed| serde_json::from_str(&signed.as_ref()?.manifest).ok().map(Arc::new));
         // One that is not trusted any more, or that only another agent understands, is nothing to converge to.
-        book.manifest =
-            book.ledger.manifest.as_ref().and_then(|signed| identity.verify(signed).ok()).map(Arc::new);
-        // This one was verified when it was accepted, maybe by a key that is not trusted any more.
-        let before = book.ledger.before.as_ref();
-        book.before = before.and_then(|signed| serde_json::from_str(&signed.manifest).ok()).map(Arc::new);
-        Ok(book)
+        let manifest = ledger.manifest.as_ref().and_then(|signed| identity.verify(signed).ok());
+        let manifest = manifest.map(|manifest| recalled(Arc::new(manifest), former.as_deref()));
+        Ok(Self { path: path.to_owned(), ledger, manifest, before, former })
     }
 
     /// What is remembered.
@@ -232,6 +238,11 @@ impl Book {
         self.ledger.fell_back.is_none().then(|| (Arc::clone(before), Arc::clone(next)))
     }
 
+    /// What the node could be recalled to from the accepted manifest.
+    pub fn way_back(&self) -> Option<WayBack> {
+        way_back(self.former.as_ref()?, self.manifest.as_ref()?)
+    }
+
     /// What is on probation is good.
     pub fn passed(&mut self) -> Result<(), LedgerError> {
         self.update(|ledger| ledger.before = None)?;
@@ -249,17 +260,16 @@ impl Book {
 
     /// What the node was well with, if that is otherwise in `next`: then `next` is to be tried.
     fn good_before(&self, next: &Manifest) -> Option<(SignedManifest, Arc<Manifest>)> {
-        let known = match (&self.ledger.before, &self.before) {
-            (Some(signed), Some(before)) => Some((signed, before)),
-            _ => self
-                .ledger
-                .manifest
-                .as_ref()
-                .zip(self.manifest.as_ref())
-                .filter(|(_, held)| self.was_well(held)),
-        };
-        let (signed, before) = known?;
-        is_tried(before, next).then(|| (signed.clone(), Arc::clone(before)))
+        let before = self.ledger.before.as_ref().zip(self.before.as_ref());
+        // Also one that is on probation still: the way back from it is a change as well.
+        let held =
+            self.manifest.as_ref().filter(|held| self.ledger.fell_back.is_none() && self.was_well(held));
+        let held = held.and_then(|held| {
+            let signed = if held.recall.is_empty() { &self.ledger.manifest } else { &self.ledger.former };
+            Some((signed.as_ref()?, held))
+        });
+        let (signed, known) = before.into_iter().chain(held).find(|(_, known)| is_tried(known, next))?;
+        Some((signed.clone(), Arc::clone(known)))
     }
 
     /// Whether every component of a manifest was healthy on the node, as it is there.
@@ -293,12 +303,26 @@ impl Book {
                 Offer::OtherContent => return Err(Refusal::OtherContent(held.generation)),
             }
         }
-        let (kept, before) = self.good_before(&manifest).unzip();
-        self.update(|ledger| {
-            (ledger.manifest, ledger.before, ledger.fell_back) = (Some(signed), kept, None);
-        })?;
-        (self.manifest, self.before) = (Some(Arc::new(manifest)), before);
+        self.take_up(signed, manifest)?;
         Ok(true)
+    }
+
+    /// Writes a manifest down with the ways back from it.
+    fn take_up(&mut self, signed: SignedManifest, manifest: Manifest) -> Result<(), LedgerError> {
+        let manifest = recalled(Arc::new(manifest), self.former.as_deref());
+        let before = self.good_before(&manifest);
+        let former = if manifest.recall.is_empty() {
+            before.clone().filter(|(_, before)| way_back(before, &manifest).is_some())
+        } else {
+            self.ledger.former.clone().zip(self.former.clone())
+        };
+        let ((signed_before, before), (signed_former, former)) = (before.unzip(), former.unzip());
+        self.update(|ledger| {
+            (ledger.manifest, ledger.fell_back) = (Some(signed), None);
+            (ledger.before, ledger.former) = (signed_before, signed_former);
+        })?;
+        (self.manifest, self.before, self.former) = (Some(manifest), before, former);
+        Ok(())
     }
 
     /// Takes the manifest that is held already under another signature: that of the key which `identity` trusts from now
@@ -317,7 +341,7 @@ impl Book {
             }
         }
         self.update(|ledger| ledger.manifest = Some(signed))?;
-        self.manifest = Some(Arc::new(manifest));
+        self.manifest = Some(recalled(Arc::new(manifest), self.former.as_deref()));
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! A service is asked without a break while every engine is restarted: agents send their workload away first.
+//! A service is asked without a break while every engine is restarted: agents send their workload away first, also on the way back.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::full::work_is_done;
-use crate::world::World;
+use crate::world::{APPLY, World};
 
 const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 2)];
@@ -40,7 +40,9 @@ fn a_service_answers_while_every_engine_that_may_run_it_is_restarted() {
 
     let edges = ["public-1", "public-2"].map(|node| address(&world, node));
     let (over, asking) = ask_on(edges);
-    let changed = world.apply_well();
+    a_batch_goes_back(&world);
+    let changed = world.start(&["apply", "--yes", "--retry"]).wait(APPLY);
+    assert_eq!(changed.code, 0, "{}", changed.tail());
     over.store(true, Ordering::Relaxed);
     let told = asking.join().expect("it asks to the end");
     eprintln!("changed in {:?}; {told:?}", changed.took);
@@ -64,6 +66,27 @@ fn a_service_answers_while_every_engine_that_may_run_it_is_restarted() {
     world.apply_well();
     assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "an apply after it did something");
     world.destroy_well();
+}
+
+/// The engine of the public canary does not start with the change; the private one, which got it at the same time, is well with it.
+fn a_batch_goes_back(world: &World) {
+    let (config, odd) =
+        ("/opt/castrum/active/docker/config/daemon.json", "/run/systemd/system/castrum-docker.service.d");
+    let refuses = format!("[Service]\\nExecStartPre=grep -q 172.27.0.0/16 {config}\\n");
+    world.on("public-1", &format!("sudo mkdir {odd} && printf '{refuses}' | sudo tee {odd}/odd.conf"));
+    world.on("public-1", "sudo systemctl daemon-reload");
+    let active = || world.on("agents-1", "readlink /opt/castrum/active");
+    let (set, before) = (active(), world.units());
+    let ran = world.apply();
+    eprintln!("went back in {:?}", ran.took);
+    assert!(ran.code == 23 && ran.stderr.contains("told to go back as well: agents-1\n"), "{}", ran.tail());
+    assert_eq!(active(), set, "it is the very set of before");
+    let after = world.units();
+    for (node, was_restarted) in [("agents-1", true), ("agents-2", false), ("public-2", false)] {
+        let unit = (node.to_owned(), "castrum-docker.service".to_owned());
+        assert_eq!(before[&unit] != after[&unit], was_restarted, "{node}");
+    }
+    world.on("public-1", &format!("sudo rm -r {odd} && sudo systemctl daemon-reload"));
 }
 
 fn address(world: &World, node: &str) -> SocketAddr {

@@ -115,7 +115,7 @@ pub fn files() -> StackFiles {
         ("members.hbs", "{{node.name}} {{existing}}\n{{#each members}}- {{name}}={{address}}\n{{/each}}"),
         ("edge.hbs", "page = {{settings.page}}\nnode = {{node.name}}\n"),
         ("script.hbs", "for {{node.name}} of {{#each masters}}{{name}} {{/each}}"),
-        ("runtime.hbs", "level = {{settings.level}}\n"),
+        ("runtime.hbs", "level = {{settings.level}}\nnode = {{node.name}}\n"),
         ("targets.hbs", "targets:\n{{#each nodes}}- {{address}}\n{{/each}}"),
         ("unit.hbs", "[Service]\nExecStart={{store}}/run --config {{config}}\nType=notify\n"),
     ];

@@ -32,8 +32,8 @@ fn nothing_is_found_in_lives_in_which_everything_goes_wrong() {
     let again = "to see one again: cargo run -p castrum-tests --bin hunt -- --seed N";
     assert_eq!(found, [], "{again}");
     assert!(tally.deaths > 20 && tally.restarts > 500, "the lives are too quiet: {tally}");
-    assert!(tally.retries > 0, "no change was ever tried again: {tally}");
-    assert_eq!(tally.faults.len(), 17, "some kind of fault never happened: {tally}");
+    assert!(tally.retries > 0 && tally.recalls > 0, "no change was ever taken back and tried again: {tally}");
+    assert_eq!(tally.faults.len(), 18, "some kind of fault never happened: {tally}");
 }
 
 #[test]

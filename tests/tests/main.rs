@@ -2,6 +2,7 @@
 //! take as long to link as all of them take to run.
 
 mod availability;
+mod batches;
 mod boot;
 mod charters;
 mod docs;

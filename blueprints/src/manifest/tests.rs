@@ -42,6 +42,7 @@ fn manifest() -> Manifest {
         masters: Vec::new(),
         preflight: None,
         orders: std::collections::BTreeMap::new(),
+        recall: std::collections::BTreeMap::new(),
         incarnation: None,
         excused: BTreeSet::new(),
         probation: None,

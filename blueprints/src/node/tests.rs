@@ -75,6 +75,7 @@ fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> 
         masters: Vec::new(),
         preflight: None,
         orders: std::collections::BTreeMap::new(),
+        recall: std::collections::BTreeMap::new(),
         incarnation: None,
         excused: BTreeSet::new(),
         probation: None,

@@ -24,10 +24,12 @@ use super::nodes::{Standing, Standings};
 use super::replacing::{Replaced, stays_for_good};
 use super::resources::blind;
 use crate::desired::Desired;
+use crate::manifest::Batch;
 use crate::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use crate::observed::Heard;
 use crate::planted;
 use crate::status::{FellBack, Phase};
+pub(super) use agents::Recall;
 pub(super) use late::{is_late, take_back};
 pub(super) use masters::{lacking, with_terms};
 
@@ -84,21 +86,31 @@ impl Refusal {
     }
 }
 
-/// Decides about every node that waits to be changed: those that are not named may be changed now.
-pub(super) fn refusals<'n, 'a: 'n>(
+/// Whose turn it is.
+#[derive(Default)]
+pub(super) struct Turns<'a> {
+    /// Who waits; all others may be changed now.
+    pub(super) refused: BTreeMap<&'a NodeName, Refusal>,
+    /// The batch of the agents that are changed now.
+    pub(super) batch: Option<Batch>,
+    /// Who is to go back from a change.
+    pub(super) recalls: BTreeMap<&'a NodeName, Recall<'a>>,
+}
+
+/// Decides about every node that waits to be changed, or to go back.
+pub(super) fn turns<'n, 'a: 'n>(
     draft: &Draft<'a>,
     (standings, hope): (&'n Standings<'n>, &'n Hope<'n>),
     prospects: &'n Prospects<'n>,
     members_change: bool,
-) -> BTreeMap<&'n NodeName, Refusal> {
-    let mut refused = BTreeMap::new();
-    if !prospects.values().any(Prospect::is_due) {
-        return refused;
+) -> Turns<'n> {
+    if !prospects.values().any(|prospect| prospect.is_due() || prospect.failed.is_some()) {
+        return Turns::default();
     }
+    let mut refused = BTreeMap::new();
     let around = Around::of(draft, (standings, hope), prospects);
     masters::refuse(&around, members_change, &mut refused);
-    agents::refuse(&around, &mut refused);
-    refused
+    agents::turns(&around, refused)
 }
 
 /// Decides about every agent whose machine is to be replaced and has not begun to leave: those that are not named may begin.

@@ -4,28 +4,31 @@
 //! masters, where masters carry it (a majority of them for a quorum store, else all that are not set aside). What is
 //! open stays open: a check that fails later stops nothing that runs.
 
+mod publish;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use super::availability;
-use super::changes::{AgentChange, Prospect, Prospects, Refusal, is_late, refusals, take_back, with_terms};
-use super::charters::{self, about, beside};
+use super::changes::{AgentChange, Prospect, Prospects, is_late, take_back, turns};
+use super::charters;
 use super::contents::{Content, Own, RenderCache};
 use super::depot::Depot;
 use super::draft::{Draft, Wait};
 use super::hope::{self, Hope};
 use super::nodes::{Standing, Standings};
 use super::survey::{Survey, phase};
-use super::{Action, Area, Gate, Withheld, keys, preflight};
+use super::{Action, Area, Gate, keys, preflight};
 use super::{leaving, replacing, restores};
 use crate::desired::Desired;
-use crate::manifest::{Manifest, MemberOrder, Peer};
+use crate::manifest::{MemberOrder, Peer};
 use crate::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use crate::node::GivenUp;
 use crate::observed::Heard;
 use crate::planted;
 use crate::render::{ClusterContext, NodeContext, RenderError, Rendered, Renderer};
 use crate::status::{CheckResult, ComponentStatus, FellBack, Phase, Verdict};
+use publish::publish;
+pub(super) use publish::{is_withheld, next_generation, step_id};
 
 pub(super) fn plan<'a>(
     draft: &mut Draft<'a>,
@@ -50,7 +53,7 @@ pub(super) fn plan<'a>(
     found(draft, standings, &survey);
     restores::follow_founders(draft, standings);
     restores::follow_founders_within(draft, standings);
-    let mut turns = Vec::new();
+    let mut heard_nodes = Vec::new();
     let mut prospects = Prospects::new();
     for (name, standing) in standings.iter().filter(|(name, s)| !replacing::is_outside(desired, name, s)) {
         let Some(node) = context(desired, name, standing).filter(|_| standing.address.is_some()) else {
@@ -72,16 +75,16 @@ pub(super) fn plan<'a>(
         let own = own(draft, standing, session.orders(&desired.charters, &node)?);
         let content = cache.content(desired, &mut session, &node, (&open, own))?;
         prospects.insert(name, prospect((desired, &survey), (name, standing), (&open, &content)));
-        turns.push((held, open, content));
+        heard_nodes.push((held, open, content));
     }
     restores::plan(draft, (standings, &hope), (&survey.restores, &prospects));
     let members_change = charters::plan(draft, (standings, &hope), &survey);
     replacing::plan(draft, standings, (&hope, &prospects));
     leaving::plan(draft, (standings, &hope), leave);
     leaving::take_back(draft, standings);
-    let refused = refusals(draft, (standings, &hope), &prospects, members_change);
-    for (held, open, content) in &turns {
-        publish(draft, held, content, (&prospects[held.name], refused.get(held.name), &survey));
+    let turns = turns(draft, (standings, &hope), &prospects, members_change);
+    for (held, open, content) in &heard_nodes {
+        publish(draft, held, content, (&prospects[held.name], &turns, &survey));
         await_health(draft, held, (open, prospects[held.name].failed.is_some()));
         availability::await_it(draft, held);
         if prospects[held.name].given {
@@ -343,105 +346,6 @@ fn describe(renderer: &Renderer, name: &ComponentName, status: &ComponentStatus)
     }
 }
 
-fn publish(
-    draft: &mut Draft<'_>,
-    held: &Held<'_>,
-    content: &Content,
-    (prospect, refused, survey): (&Prospect<'_>, Option<&Refusal>, &Survey<'_>),
-) {
-    let nothing_yet = held_content(held.standing).is_none() && content.components.is_empty();
-    if let Some(fall) = prospect.failed {
-        return await_another(draft, held, fall);
-    }
-    let closed = |name: &&ComponentName| {
-        let founds = draft.desired.founders.get(*name) == Some(held.name);
-        survey.restores.is_closed_to(name, founds)
-    };
-    // The restore waits for its founder, and says so.
-    if prospect.given || nothing_yet || prospect.differing.iter().any(closed) {
-        return;
-    }
-    if prospect.agent == AgentChange::NotInDepot {
-        let waits_for = "the agent that it shall run to be in the depot".to_owned();
-        return await_depot(draft, held, (Gate::Program, waits_for), survey);
-    }
-    // Whoever is given what cannot be fetched takes the turn of others, and is not well for as long.
-    let bundle = |name: &ComponentName| draft.desired.renderer.bundle(name);
-    let lacking = |name: &&&ComponentName| bundle(name).is_some_and(|b| !survey.blobs.contains(&b.digest));
-    if let Some(component) = prospect.differing.iter().find(lacking) {
-        let waits_for = format!("the bundle of {component} to be in the depot");
-        let gate = Gate::Bundle { component: (**component).clone() };
-        return await_depot(draft, held, (gate, waits_for), survey);
-    }
-    let told = &held.heard.status.components;
-    let restores =
-        content.components.iter().any(|r| restores::is_due(&r.manifest, told.get(&r.manifest.name)))
-            || restores::rejoins(draft.desired, &prospect.differing);
-    let ended = keys::interrupts_nothing(draft.desired, held, &prospect.differing);
-    if let Some(refusal) = refused.filter(|_| !restores && !ended) {
-        return match beside(held, &content.manifest) {
-            Some((manifest, reason)) => give(draft, held, (manifest, reason)),
-            None => await_turn(draft, held, (refusal, prospect)),
-        };
-    }
-    let available = availability::changes(&held.heard.status, &content.manifest);
-    let other_keys = !keys::is_equipped(draft.desired, held.name, &held.heard.status);
-    let asked = content.manifest.orders.values().next();
-    let reason = match (prospect.agent != AgentChange::None, prospect.differing.is_empty(), available) {
-        _ if restores => "its data is replaced by that of a backup".to_owned(),
-        (false, true, None) if let Some(order) = asked => about(order),
-        (true, true, _) => "its agent changes".to_owned(),
-        (true, false, _) => "its agent and its components change".to_owned(),
-        (false, false, _) if other_keys => "its keys change, and what reads them is restarted".to_owned(),
-        (false, true, _) if other_keys => "its keys change".to_owned(),
-        (false, false, _) => "its components change".to_owned(),
-        (false, true, Some(want)) => format!("it is to be {want}"),
-        (false, true, None) => "components have opened".to_owned(),
-    };
-    let manifest = with_terms(draft.observed, (draft.desired, held.name), &content.manifest);
-    give(draft, held, (manifest, reason));
-}
-
-/// The generation of the next manifest of a node.
-fn next_generation(standing: &Standing<'_>) -> u64 {
-    let published = standing.seen.and_then(|seen| seen.published.as_ref()).map(|p| p.generation);
-    let heard = standing.heard.map(|heard| heard.status.generation);
-    published.max(heard).unwrap_or_default() + u64::from(!planted!(GenerationKept))
-}
-
-fn step_id(name: &NodeName, generation: u64) -> String {
-    format!("publish {name}@{generation}")
-}
-
-/// Whether a node gets its next manifest no more in this run.
-pub(super) fn is_withheld(draft: &Draft<'_>, name: &NodeName, standing: &Standing<'_>) -> bool {
-    !draft.observed.failures.is_empty() && draft.has_given_up(&step_id(name, next_generation(standing)))
-}
-
-fn give(draft: &mut Draft<'_>, held: &Held<'_>, (manifest, reason): (Manifest, String)) {
-    let generation = next_generation(held.standing);
-    let (id, content) = (step_id(held.name, generation), manifest.content.clone());
-    let manifest = Arc::new(Manifest { generation, ..manifest });
-    draft.step(id, Action::Publish { manifest, content }, reason);
-}
-
-fn await_depot(
-    draft: &mut Draft<'_>,
-    held: &Held<'_>,
-    (gate, waits_for): (Gate, String),
-    survey: &Survey<'_>,
-) {
-    let wait = Wait {
-        subject: format!("change of {}", held.name),
-        waits_for,
-        gate,
-        last_seen: format!("{} is at generation {}", held.name, held.heard.status.generation),
-        since: draft.observed.taken_at,
-        node: Some(held.name.clone()),
-    };
-    draft.wait_in_hope(wait, !survey.depot_is_stuck);
-}
-
 /// Whether the node runs another agent than it shall.
 fn runs_other_agent(desired: &Desired, heard: &Heard) -> bool {
     heard.status.agent.as_ref() != Some(&desired.agent.digest)
@@ -450,54 +354,6 @@ fn runs_other_agent(desired: &Desired, heard: &Heard) -> bool {
 /// What a node says of the agent that it shall run, if it has tried that and goes on with another.
 pub(super) fn given_up<'a>(desired: &Desired, heard: &'a Heard) -> Option<&'a GivenUp> {
     heard.status.given_up.as_ref().filter(|given_up| given_up.agent == desired.agent.digest)
-}
-
-/// The node has tried what it shall run, and went back: the same is not tried again by itself.
-fn await_another(draft: &mut Draft<'_>, held: &Held<'_>, fall: &FellBack) {
-    let components: Vec<&str> = fall.components.keys().map(ComponentName::as_str).collect();
-    let at_fault: Vec<&str> = fall.at_fault().map(|(name, _)| name.as_str()).collect();
-    let (components, at_fault) = (components.join(", "), at_fault.join(", "));
-    let since = held.heard.by_our_clock(fall.at);
-    let reason = format!("it went back to what it ran before the change of {components}: {}", fall.why);
-    draft.debt(format!("change of {}", held.name), reason, since, Area::Health);
-    draft.blocked_by_debt(Wait {
-        subject: format!("change of {}", held.name),
-        waits_for: format!("another change of {at_fault}, or to be told to try the same again"),
-        gate: Gate::FellBack { generation: fall.generation },
-        last_seen: fall.why.clone(),
-        since,
-        node: Some(held.name.clone()),
-    });
-}
-
-fn await_turn(draft: &mut Draft<'_>, held: &Held<'_>, (refusal, prospect): (&Refusal, &Prospect<'_>)) {
-    if let Some(at) = refusal.wake {
-        draft.wake(at);
-    }
-    if !refusal.hope && refusal.gate == Gate::Turn {
-        let differing = prospect.differing.iter().map(|name| (*name).clone()).collect();
-        draft.withhold(Withheld { node: held.name.clone(), differing });
-    }
-    let at = || format!("{} is at generation {}", held.name, held.heard.status.generation);
-    let wait = Wait {
-        subject: format!("change of {}", held.name),
-        waits_for: refusal.waits_for.clone(),
-        gate: refusal.gate.clone(),
-        last_seen: refusal.last_seen.clone().unwrap_or_else(at),
-        since: refusal.owed.unwrap_or(draft.observed.taken_at),
-        node: Some(held.name.clone()),
-    };
-    if let (Some(since), false) = (refusal.owed, refusal.hope) {
-        if let Gate::Canary { node } = &refusal.gate {
-            // Many wait for the same node: that is told once.
-            let reason = format!("{}, and nobody else gets that", wait.last_seen);
-            draft.debt_once(format!("change of {node}"), reason, since, Area::Health);
-        } else {
-            let reason = format!("it waits for {}: {}", wait.waits_for, wait.last_seen);
-            draft.debt(wait.subject.clone(), reason, since, Area::Health);
-        }
-    }
-    draft.wait_in_hope(wait, refusal.hope);
 }
 
 /// Records what a node has yet to reach, and sets aside what took too long.

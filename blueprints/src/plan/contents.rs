@@ -203,6 +203,7 @@ impl Content {
             availability: wanted(desired, node.name),
             credentials,
             orders: own.orders,
+            recall: BTreeMap::new(),
             components: components.iter().map(|rendered| Arc::clone(&rendered.manifest)).collect(),
         };
         let manifest = manifest.sealed();
@@ -248,6 +249,7 @@ fn terms(limits: &Limits) -> ProbationTerms {
         steady: limits.canary_seconds,
         drain: limits.drain_seconds - limits.drain_seconds / 10,
         for_good: BTreeSet::new(),
+        batch: None,
     }
 }
 

@@ -230,7 +230,7 @@ impl Assumed {
         if let Some((manifest, content)) = manifest {
             status.generation = manifest.generation;
             status.content = Some(content.clone());
-            status.fell_back = None;
+            (status.fell_back, status.way_back) = (None, None);
             status.agent = Some(manifest.agent.digest.clone());
             status.given_up = None;
             status.credentials = manifest.credentials.as_ref().map(|credentials| credentials.digest.clone());
@@ -265,7 +265,7 @@ fn reached(want: Availability) -> Option<AvailabilityStatus> {
 fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp) -> ComponentStatus {
     let ok = || CheckResult { verdict: Verdict::Ok, since, at: since, seen: String::new(), leads: false };
     ComponentStatus {
-        applied: component.digest.clone(),
+        applied: manifest.applied(component).clone(),
         phase: Phase::Healthy,
         since,
         note: None,
@@ -298,6 +298,7 @@ fn blank(desired: &Desired, node: &NodeName, now: Timestamp) -> NodeStatus {
         preflight: None,
         credentials: None,
         fell_back: None,
+        way_back: None,
         availability: None,
         problem: None,
         problem_since: None,

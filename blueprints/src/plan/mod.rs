@@ -308,6 +308,9 @@ impl Planner {
     }
 }
 
+/// How the reason of a step begins that recalls a node.
+pub const RECALLED: &str = "it goes back to what it ran before";
+
 impl Action {
     /// The node that the step concerns, if it is one.
     pub fn node(&self) -> Option<NodeName> {

@@ -354,6 +354,7 @@ mod held_back {
             masters: Vec::new(),
             preflight: Some(Arc::new(Preflight::new(demands()))),
             orders: std::collections::BTreeMap::new(),
+            recall: std::collections::BTreeMap::new(),
             incarnation: None,
             excused: BTreeSet::new(),
             probation: None,

@@ -1,11 +1,11 @@
 //! The end of a run: how the cluster is, how long it took, what is set aside and what helps, and what to type next.
 
-use castrum_blueprints::event::Event;
+use castrum_blueprints::event::{Event, What};
 use castrum_blueprints::names::{ClusterName, NodeName};
-use castrum_blueprints::plan::{Area, Debt, Plan};
+use castrum_blueprints::plan::{Area, Debt, Plan, RECALLED};
 
 use super::facts::{NodeFacts, nodes};
-use super::names::node_in;
+use super::names::{node_in, ranges};
 use super::status_view::{components_table, nodes_table};
 use super::style::{Text, Tone, clean, counted, paint, shell_word, wrap};
 use super::timeline_view::{Detail, bars, critical_lines, headline, timeline};
@@ -47,6 +47,7 @@ pub fn finish_text(finish: &Finish<'_>, opts: &Opts) -> String {
         text.0.push_str(&critical_lines(&timeline, opts));
     }
     debts(&mut text, &world.plan.debt, Some(finish.blueprint), opts);
+    recalls(&mut text, finish.events, opts);
     let waiting: Vec<_> = world.plan.blocked.iter().filter(|blocked| !blocked.by_debt).cloned().collect();
     if !waiting.is_empty() {
         text.heading(opts.color, "Still waiting");
@@ -83,6 +84,19 @@ fn debts(text: &mut Text, debt: &[Debt], blueprint: Option<&str>, opts: &Opts) {
     }
     if debt.len() > MOST {
         text.line(&format!("  ! and {} more", debt.len() - MOST));
+    }
+}
+
+/// Who was well with a change, and was told to go back from it.
+fn recalls(text: &mut Text, events: &[Event], opts: &Opts) {
+    let recalled = events.iter().filter_map(|event| match &event.what {
+        What::StepStarted { id, reason } if reason.starts_with(RECALLED) => node_in(id),
+        _ => None,
+    });
+    let recalled: Vec<&str> = recalled.collect();
+    if !recalled.is_empty() {
+        let line = format!("  of the same batch, and told to go back as well: {}", ranges(recalled, MOST));
+        text.line(&wrap(&line, opts.width, 4));
     }
 }
 

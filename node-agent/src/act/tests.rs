@@ -59,6 +59,7 @@ fn manifest(generation: u64, components: Vec<ComponentManifest>) -> Manifest {
         excused: std::collections::BTreeSet::new(),
         probation: None,
         orders: std::collections::BTreeMap::new(),
+        recall: std::collections::BTreeMap::new(),
         availability: castrum_blueprints::availability::Availability::Active,
         credentials: None,
         components: components.into_iter().map(Arc::new).collect(),

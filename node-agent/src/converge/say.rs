@@ -52,6 +52,7 @@ pub fn first_status(identity: &Identity, paths: &Paths, succession: &Succession)
             generation: last.generation,
             content: last.content,
             fell_back: last.fell_back,
+            way_back: last.way_back,
             components: last.components,
             preflight: last.preflight,
             availability: last.availability,
@@ -84,6 +85,7 @@ fn empty_status(identity: &Identity, paths: &Paths) -> NodeStatus {
         preflight: None,
         credentials: equipped(paths).ok().flatten(),
         fell_back: None,
+        way_back: None,
         availability: None,
         problem: None,
         problem_since: None,
@@ -155,6 +157,7 @@ impl Speaker {
         self.publish(|status| {
             status.generation = book.generation();
             status.fell_back.clone_from(&book.ledger().fell_back);
+            status.way_back = book.way_back();
             status.content = Some(content);
             status.components = components;
             status.blobs.clone_from(&facts.blobs);

@@ -66,6 +66,7 @@ impl Cluster {
             excused: std::collections::BTreeSet::new(),
             probation: None,
             orders: std::collections::BTreeMap::new(),
+            recall: std::collections::BTreeMap::new(),
             availability: castrum_blueprints::availability::Availability::Active,
             credentials: None,
             components: Vec::new(),

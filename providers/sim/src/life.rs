@@ -448,6 +448,7 @@ impl Scene<'_> {
                 && status.problem == problem
                 && status.preflight == self.node.facts.preflight
                 && status.fell_back == self.node.fell_back
+                && status.way_back == self.node.way_back
                 && status.components == components
                 && status.availability == availability
                 && status.credentials == self.node.facts.credentials
@@ -478,6 +479,7 @@ impl Scene<'_> {
             credentials: self.node.facts.credentials.clone(),
             preflight: self.node.facts.preflight.clone(),
             fell_back: self.node.fell_back.clone(),
+            way_back: self.node.way_back.clone(),
             availability,
             problem_since: problem.as_ref().map(|_| since.unwrap_or_else(|| self.node.clock(self.now))),
             problem,

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use castrum_blueprints::boot::{BOOT_FILE, BootConfig};
 use castrum_blueprints::manifest::Manifest;
 use castrum_blueprints::names::{ComponentName, Digest, ResourcePath, Role, Timestamp};
-use castrum_blueprints::node::{Action, GivenUp, Ill, NodeFacts, Probation, UnitState, changed, is_tried};
-use castrum_blueprints::status::{FellBack, NodeStatus, Phase};
+use castrum_blueprints::node::{
+    Action, GivenUp, Ill, NodeFacts, Probation, UnitState, changed, is_tried, recalled, way_back,
+};
+use castrum_blueprints::status::{FellBack, NodeStatus, Phase, WayBack};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -38,6 +40,11 @@ pub(crate) struct Node {
     pub(crate) probation: Option<Probation>,
     #[serde(default)]
     pub(crate) fell_back: Option<FellBack>,
+    /// What it could be recalled to, and the manifest that has that.
+    #[serde(default)]
+    pub(crate) way_back: Option<WayBack>,
+    #[serde(default)]
+    former: Option<Arc<Manifest>>,
     /// The agent that runs.
     #[serde(default)]
     pub(crate) program: Option<Digest>,
@@ -121,6 +128,8 @@ impl Node {
             before: None,
             probation: None,
             fell_back: None,
+            way_back: None,
+            former: None,
             program: None,
             given_up: None,
             failed_starts: BTreeMap::new(),
@@ -184,6 +193,7 @@ impl Node {
 
     /// Takes a newer manifest; what it was well with is kept while that is on probation.
     pub(crate) fn accept(&mut self, next: &Arc<Manifest>, now: Timestamp) {
+        let next = &recalled(Arc::clone(next), self.former.as_deref());
         self.forget_other_checks(next);
         let was_well = |manifest: &Arc<Manifest>| {
             manifest.components.iter().all(|component| {
@@ -191,8 +201,12 @@ impl Node {
                 held.is_some_and(|held| held.settled.as_ref() == Some(&component.process_digest()))
             })
         };
-        let known = self.before.take().or_else(|| self.manifest.clone().filter(was_well));
-        self.before = known.filter(|before| is_tried(before, next));
+        let mut known = self.before.take().into_iter().chain(self.manifest.clone().filter(was_well));
+        self.before = known.find(|before| is_tried(before, next));
+        self.way_back = self.before.as_ref().and_then(|before| way_back(before, next));
+        if next.recall.is_empty() {
+            self.former = self.before.clone().filter(|_| self.way_back.is_some());
+        }
         self.probation = self.before.is_some().then(|| Probation::begun(now));
         (self.manifest, self.content) = (Some(Arc::clone(next)), Some(next.content.clone()));
         self.fell_back = None;

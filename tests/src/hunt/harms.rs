@@ -1,7 +1,7 @@
 //! What goes wrong in an act, as it is done to the place and to nodes.
 
 use castrum_blueprints::names::NodeName;
-use castrum_provider_sim::{Faults, Settings, World};
+use castrum_provider_sim::{Component, Faults, Settings, World};
 
 use super::play::pass;
 use super::script::{Act, Fault, Harm};
@@ -9,17 +9,22 @@ use crate::rig::Rig;
 
 /// The place with what is wrong with it in an act.
 pub(super) fn place_of(place: &Settings, act: &Act) -> Settings {
-    let mut faults = Faults::default();
+    let (mut faults, mut components) = (Faults::default(), place.components.clone());
     for fault in &act.faults {
         match fault {
             Fault::Calls(before, after) => (faults.before, faults.after) = (*before, *after),
             Fault::Dead(node) => drop(faults.dead.insert(node.to_string())),
             Fault::Stale(millis) => faults.stale = *millis,
             Fault::Blind(probability) => faults.blind = *probability,
+            Fault::Odd(node, level) => {
+                let breaks_with = [format!("level = {level}\nnode = {node}\n")].into();
+                let odd = Component { breaks_with, ..place.component.clone() };
+                components.insert("runtime".parse().expect("a name"), odd);
+            }
             Fault::OwnDisk(..) | Fault::OwnClock(_) | Fault::Node(..) => {}
         }
     }
-    Settings { faults, ..place.clone() }
+    Settings { faults, components, ..place.clone() }
 }
 
 /// Lets a fault happen in its time, and be over in its time.
@@ -35,7 +40,12 @@ pub(super) async fn happens(rig: &Rig, fault: &Fault) {
             pass(*at).await;
             befalls(&rig.world, node, harm).await;
         }
-        Fault::Calls(..) | Fault::Dead(_) | Fault::Stale(_) | Fault::Blind(_) | Fault::OwnClock(_) => {}
+        Fault::Calls(..)
+        | Fault::Dead(_)
+        | Fault::Stale(_)
+        | Fault::Blind(_)
+        | Fault::OwnClock(_)
+        | Fault::Odd(..) => {}
     }
 }
 

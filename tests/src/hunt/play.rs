@@ -12,7 +12,7 @@ use castrum_blueprints::event::{Event, What};
 use castrum_blueprints::lock::{Lock, LockedRestore};
 use castrum_blueprints::manifest::Blob;
 use castrum_blueprints::names::{ComponentName, Digest, NodeName, Timestamp};
-use castrum_blueprints::plan::{Area, Blocked, Gate as Open, Progress};
+use castrum_blueprints::plan::{Area, Blocked, Gate as Open, Progress, RECALLED};
 use castrum_provider::Clock;
 use castrum_provider_sim::{Component, Happening};
 use futures_util::future::join_all;
@@ -339,8 +339,9 @@ impl Player {
         for event in events {
             match &event.what {
                 What::Looked { blind: unseen, .. } => blind = *unseen > 0,
-                What::StepStarted { id, .. } => {
+                What::StepStarted { id, reason } => {
                     started.push(id);
+                    self.watch.tally.recalls += u64::from(reason.starts_with(RECALLED));
                     let again = started.iter().filter(|other| **other == id).count();
                     if blind && (id.starts_with("ensure") || id.starts_with("remove")) {
                         self.watch.find("what is not seen is not planned against", id);

@@ -85,6 +85,8 @@ pub enum Fault {
     OwnDisk(u64, u64),
     /// The installer's clock is ahead by so many milliseconds.
     OwnClock(i64),
+    /// A node is not well with this level of its runtime, as all others are.
+    Odd(NodeName, u32),
     /// Something happens to a node.
     Node(NodeName, u64, Harm),
 }
@@ -163,12 +165,16 @@ impl Script {
             names: ["masters", "agents"],
             former: ["masters", "agents"],
         };
+        // By a chance of its own, so that the seeds that tests name stay the lives that they were.
+        let mut aside = Chance::new(!seed);
         let mut acts = vec![shape.act(Deed::Install, &mut chance)];
         for _ in 0..chance.between(1, 5) {
             (shape.most_masters, shape.fewest_masters) = (shape.masters, shape.masters);
             shape.former = shape.names;
             let deed = shape.deed(&mut chance);
-            acts.push(shape.act(deed, &mut chance));
+            let mut act = shape.act(deed, &mut chance);
+            act.faults.extend(shape.oddity(&act.deed, &mut aside));
+            acts.push(act);
         }
         acts.push(shape.act(Deed::Destroy, &mut chance));
         Self { seed, cluster, place, acts }
@@ -367,6 +373,12 @@ impl Shape {
             }
         }
         act
+    }
+
+    /// An agent that is not well with what a deed brings.
+    fn oddity(&self, deed: &Deed, chance: &mut Chance) -> Option<Fault> {
+        let Deed::Configure("runtime", _, level) = deed else { return None };
+        chance.percent(50).then(|| Fault::Odd(self.worker(chance), *level))
     }
 
     /// Whether one more master can be lost for good in an act, and the others go on.

@@ -18,6 +18,8 @@ pub struct Tally {
     pub deaths: u64,
     /// Runs in which somebody asked that a change be tried again.
     pub retries: u64,
+    /// Nodes that were told to go back with their batch.
+    pub recalls: u64,
     /// Faults of each kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// Processes that were replaced by a change.
@@ -49,6 +51,7 @@ impl Tally {
         self.runs += other.runs;
         self.deaths += other.deaths;
         self.retries += other.retries;
+        self.recalls += other.recalls;
         for (fault, times) in &other.faults {
             *self.faults.entry(fault).or_default() += times;
         }
@@ -67,6 +70,7 @@ fn word(fault: &Fault) -> &'static str {
         Fault::Blind(_) => "blind looks",
         Fault::OwnDisk(..) => "installer's disk full",
         Fault::OwnClock(_) => "installer's clock off",
+        Fault::Odd(..) => "a change that one node is not well with",
         Fault::Node(_, _, harm) => match harm {
             Harm::Off => "power cut",
             Harm::Lost => "machine lost",
@@ -93,6 +97,7 @@ impl fmt::Display for Tally {
         )?;
         let most = format!("{masters_down} masters, {workers_down} others");
         writeln!(f, "{restarts} restarts by a change; the most down at once by our hand: {most}")?;
+        writeln!(f, "{} nodes were told to go back with their batch", self.recalls)?;
         for (fault, times) in &self.faults {
             writeln!(f, "{times:>8} {fault}")?;
         }

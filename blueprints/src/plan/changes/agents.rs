@@ -2,12 +2,13 @@
 //! public ones are changed at once, nor more than half of a group of others, nor the last of a group in a zone while another one
 //! there is being changed; and nobody else once one has failed. Where several are away by our hand, one more may fail.
 
+mod batches;
 mod failures;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    AgentChange, Around, Prospect, Refusal, Standing, all_healthy, is_giving_or_changing, is_healthy,
+    AgentChange, Around, Prospect, Refusal, Standing, Turns, all_healthy, is_giving_or_changing, is_healthy,
     is_well, least_of_group, some_of,
 };
 use crate::availability::Availability;
@@ -16,20 +17,25 @@ use crate::plan::Gate;
 use crate::plan::components::how;
 use crate::plan::replacing::Replaced;
 use crate::planted;
+pub(in crate::plan) use batches::Recall;
 use failures::Failure;
 
-pub(super) fn refuse<'a>(around: &Around<'a>, refused: &mut BTreeMap<&'a NodeName, Refusal>) {
-    let mut agents = Agents::of(around, refused);
+/// Decides about all agents, once it is known which masters are `refused`.
+pub(super) fn turns<'a>(around: &Around<'a>, mut refused: BTreeMap<&'a NodeName, Refusal>) -> Turns<'a> {
+    let mut agents = Agents::of(around, &refused);
+    let recalls = agents.recall(&mut refused);
     // Who is well comes first: only then does a canary that fails say something of the change.
     let due = around.prospects(|role| role != Role::Master).filter(|(_, prospect)| prospect.is_due());
     let mut due: Vec<_> = due.collect();
     due.sort_by_key(|(node, _)| (!agents.serving.contains(*node), *node));
-    for (node, prospect) in due {
+    for (node, prospect) in &due {
         match agents.admit(node, prospect) {
             Ok(()) => agents.begin(node),
             Err(refusal) => drop(refused.insert(node, *refusal)),
         }
     }
+    due.retain(|(node, prospect)| !refused.contains_key(node) && !prospect.differing.is_empty());
+    Turns { batch: agents.batch(&due), refused, recalls }
 }
 
 /// Decides about those whose machine is to be replaced: as about those that are changed, but that they are away until the

@@ -155,7 +155,7 @@ impl<'a> Posts<'a> {
         let held = post.into_iter().flat_map(|post| &post.held);
         held.filter_map(|(name, holds)| {
             let wanted = manifest.components.iter().find(|wanted| wanted.name == **name);
-            wanted.is_none_or(|wanted| wanted.digest != *holds.applied).then_some(*name)
+            wanted.is_none_or(|wanted| manifest.applied(wanted) != holds.applied).then_some(*name)
         })
     }
 
@@ -242,7 +242,10 @@ impl<'a> Post<'a> {
     fn take_up(&mut self, manifest: &'a Manifest) {
         let holds = |component: &'a ComponentManifest| {
             let restored = component.restore.as_ref().map(|restore| restore.id.as_str());
-            (&component.name, Holds { applied: &component.digest, restored, ill: None, settles: false })
+            (
+                &component.name,
+                Holds { applied: manifest.applied(component), restored, ill: None, settles: false },
+            )
         };
         (self.away, self.role) = (None, manifest.role);
         self.held = manifest.components.iter().map(|component| holds(component)).collect();

@@ -39,6 +39,7 @@ fn publications(case: &Case) -> Vec<Step> {
             excused: std::collections::BTreeSet::new(),
             probation: None,
             orders: std::collections::BTreeMap::new(),
+            recall: std::collections::BTreeMap::new(),
             availability: castrum_blueprints::availability::Availability::Active,
             credentials: None,
             components: Vec::new(),

@@ -191,6 +191,7 @@ pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
         preflight: None,
         credentials: None,
         fell_back: None,
+        way_back: None,
         availability: None,
         problem: None,
         problem_since: None,
