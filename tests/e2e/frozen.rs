@@ -10,7 +10,8 @@ use castrum_provider::PowerState;
 use crate::world::{APPLY, LARGE, Running, World, of_step};
 
 /// All others must boot within the time that the frozen ones are waited for, which takes them half a minute on a busy machine.
-const BOOT: &str = "limits: { boot: 75s }\n";
+/// It is longer than the 90 s that systemd waits for what it has begun.
+const BOOT: &str = "limits: { boot: 92s }\n";
 const SILENCE: &str = "limits: { silence: 15s }\n";
 /// The exit code of a cluster that can be used, with something set aside.
 const PARTIAL: i32 = 30;

@@ -3,7 +3,8 @@
 set -eu
 root=$1
 
-# Boot data is the seed folder; modules that need a cloud, an archive or a console have nothing to do in a node.
+# Boot data is the seed folder; modules that need a cloud, an archive or a console have nothing to do in a node. Each stage
+# is a start of Python, which takes longer than its work: what `config` would do is done first in `final`.
 cat > "$root/etc/cloud/cloud.cfg.d/90_castrum.cfg" <<'CFG'
 datasource_list: [NoCloud, None]
 cloud_init_modules:
@@ -17,13 +18,13 @@ cloud_init_modules:
  - ca-certs
  - users-groups
  - ssh
-cloud_config_modules:
+cloud_config_modules: []
+cloud_final_modules:
  - ssh-import-id
  - locale
  - set-passwords
  - timezone
  - runcmd
-cloud_final_modules:
  - write-files-deferred
  - scripts-vendor
  - scripts-per-once
@@ -34,7 +35,16 @@ cloud_final_modules:
  - final-message
  - power-state-change
 CFG
-printf 'policy: enabled\ndatasource: NoCloud\n' > "$root/etc/cloud/ds-identify.cfg"
+# From 24.3 on all stages are one process, which waits for each.
+[ -e "$root/lib/systemd/system/cloud-init-main.service" ] || ln -s /dev/null "$root/etc/systemd/system/cloud-config.service"
+
+# No generator decides whether cloud-init runs: systemd gives generators 90 s, in which it counts the time that a node is paused,
+# and one that was paused for longer as it began would never read its boot data. The others find nothing here, at every reload.
+ln -s /lib/systemd/system/cloud-init.target "$root/etc/systemd/system/multi-user.target.wants/"
+mkdir -p "$root/etc/systemd/system-generators"
+for generator in cloud-init systemd-getty systemd-gpt-auto systemd-sysv; do
+    ln -s /dev/null "$root/etc/systemd/system-generators/$generator-generator"
+done
 
 # Nobody advertises routes on the nodes' bridge; waiting for it costs twelve seconds at every boot.
 dropin="$root/etc/systemd/network/10-cloud-init-eth0.network.d"
