@@ -79,7 +79,7 @@ fn init(folder: &Path) -> Result<i32, String> {
 }
 
 impl World {
-    fn machine(&self, node: &str) -> PathBuf {
+    pub(super) fn machine(&self, node: &str) -> PathBuf {
         Path::new("/var/lib/castrum/local").join(self.id().as_str()).join("here/machine").join(node)
     }
 

@@ -25,15 +25,24 @@ impl World {
 
     /// Docker on a node.
     pub fn docker(&self, node: &str, words: &str) -> String {
-        self.on(node, &format!("sudo /opt/castrum/active/docker/store/usr/bin/docker {words}"))
+        self.as_root(node, &format!("/opt/castrum/active/docker/store/usr/bin/docker {words}"))
+    }
+
+    /// What tests ask again and again goes past SSH where it can: a login costs more than most commands.
+    fn as_root(&self, node: &str, command: &str) -> String {
+        if self.machine(node).is_dir() {
+            self.inside(node, command)
+        } else {
+            self.on(node, &format!("sudo {command}"))
+        }
     }
 
     /// Every start of every unit of ours.
     pub fn units(&self) -> Units {
         let mut units = Units::new();
         for node in self.nodes() {
-            let shown =
-                self.on(node, "systemctl show 'castrum-*.service' --property=Id,InvocationID,ActiveState");
+            let shown = self
+                .as_root(node, "systemctl show 'castrum-*.service' --property=Id,InvocationID,ActiveState");
             for block in shown.split("\n\n") {
                 let field =
                     |name: &str| block.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
