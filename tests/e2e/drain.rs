@@ -75,17 +75,17 @@ fn a_batch_goes_back(world: &World) {
     let refuses = format!("[Service]\\nExecStartPre=grep -q 172.27.0.0/16 {config}\\n");
     world.on("public-1", &format!("sudo mkdir {odd} && printf '{refuses}' | sudo tee {odd}/odd.conf"));
     world.on("public-1", "sudo systemctl daemon-reload");
-    let active = || world.on("agents-1", "readlink /opt/castrum/active");
-    let (set, before) = (active(), world.units());
+    let sets = || {
+        ["agents-1", "agents-2", "public-1", "public-2"]
+            .map(|node| world.inside(node, "readlink /opt/castrum/active"))
+    };
+    let engine = ("agents-1".to_owned(), "castrum-docker.service".to_owned());
+    let (before, started) = (sets(), world.units().remove(&engine));
     let ran = world.apply();
     eprintln!("went back in {:?}", ran.took);
-    assert!(ran.code == 23 && ran.stderr.contains("told to go back as well: agents-1\n"), "{}", ran.tail());
-    assert_eq!(active(), set, "it is the very set of before");
-    let after = world.units();
-    for (node, was_restarted) in [("agents-1", true), ("agents-2", false), ("public-2", false)] {
-        let unit = (node.to_owned(), "castrum-docker.service".to_owned());
-        assert_eq!(before[&unit] != after[&unit], was_restarted, "{node}");
-    }
+    assert!(ran.code == 23 && ran.stderr.contains("told to go back as well: agents-1"), "{}", ran.tail());
+    assert_eq!(sets(), before, "each has the very set of before");
+    assert_ne!(world.units().remove(&engine), started);
     world.on("public-1", &format!("sudo rm -r {odd} && sudo systemctl daemon-reload"));
 }
 

@@ -17,6 +17,7 @@ use crate::plan::Gate;
 use crate::plan::components::how;
 use crate::plan::replacing::Replaced;
 use crate::planted;
+use crate::status::Phase;
 pub(in crate::plan) use batches::Recall;
 use failures::Failure;
 
@@ -365,8 +366,12 @@ fn has_got_some(around: &Around<'_>, node: &NodeName, still: &Prospect<'_>) -> b
 /// Whether a node that is not well was given its change, and may become well with it in this run. While its workload goes
 /// elsewhere nothing was changed yet.
 fn is_trying(around: &Around<'_>, name: &NodeName) -> bool {
-    let said = around.standings[name].heard.and_then(|heard| heard.status.availability.as_ref());
-    let drains = said.is_some_and(|said| said.want == Availability::Drained && !said.reached);
+    let status = around.standings[name].heard.map(|heard| &heard.status);
+    let said = status.and_then(|status| status.availability.as_ref());
+    // An engine that does not start cannot tell either that nothing is left on it.
+    let mut phases = status.into_iter().flat_map(|status| status.components.values()).map(|it| it.phase);
+    let untouched = phases.all(|phase| phase <= Phase::Waiting || phase == Phase::Healthy);
+    let drains = untouched && said.is_some_and(|said| said.want == Availability::Drained && !said.reached);
     let given = around.prospects.get(name).is_some_and(Prospect::has_all);
     given && !drains && !around.hope.is_stuck(name)
 }
