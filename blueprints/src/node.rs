@@ -33,4 +33,4 @@ pub use facts::{
 };
 pub use offer::{Offer, judge_offer};
 pub use probation::{Ill, Probation, Standing, changed, is_tried};
-pub use recall::{recalled, way_back};
+pub use recall::{keeps_former, recalled, way_back};

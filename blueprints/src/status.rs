@@ -58,7 +58,7 @@ pub struct NodeStatus {
     /// The change that the node went back from, until something newer comes: what it runs is what it ran before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fell_back: Option<FellBack>,
-    /// What it could be recalled to from its last change, as long as it was given nothing else.
+    /// What it could be recalled to from its last change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub way_back: Option<WayBack>,
     /// How far the node is with its availability, if that is not simply active.

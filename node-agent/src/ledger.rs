@@ -14,7 +14,7 @@ use castrum_blueprints::availability::Asked;
 use castrum_blueprints::manifest::{Manifest, SignedManifest};
 use castrum_blueprints::names::{ComponentName, Digest, NodeName, Timestamp};
 use castrum_blueprints::node::{
-    Ill, Offer, Restored, UnitState, changed, is_tried, judge_offer, recalled, way_back,
+    Ill, Offer, Restored, UnitState, changed, is_tried, judge_offer, keeps_former, recalled, way_back,
 };
 use castrum_blueprints::preflight::Report;
 use castrum_blueprints::status::{FellBack, WayBack};
@@ -311,11 +311,10 @@ impl Book {
     fn take_up(&mut self, signed: SignedManifest, manifest: Manifest) -> Result<(), LedgerError> {
         let manifest = recalled(Arc::new(manifest), self.former.as_deref());
         let before = self.good_before(&manifest);
-        let former = if manifest.recall.is_empty() {
-            before.clone().filter(|(_, before)| way_back(before, &manifest).is_some())
-        } else {
-            self.ledger.former.clone().zip(self.former.clone())
-        };
+        let (kept, way) = (self.ledger.former.clone().zip(self.former.clone()), self.way_back());
+        let kept = kept.filter(|(_, former)| keeps_former(former, way.as_ref(), &manifest));
+        let former =
+            kept.or_else(|| before.clone().filter(|(_, before)| way_back(before, &manifest).is_some()));
         let ((signed_before, before), (signed_former, former)) = (before.unzip(), former.unzip());
         self.update(|ledger| {
             (ledger.manifest, ledger.fell_back) = (Some(signed), None);

@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castrum::engine::Outcome;
-use castrum_blueprints::availability::Availability;
+use castrum_blueprints::availability::{Availability, AvailabilityStatus, PinnedAvailability};
 use castrum_blueprints::change::makeups;
 use castrum_blueprints::lock::{LockedComponent, LockedPackage};
 use castrum_blueprints::names::{ComponentName, Digest, Role};
 use castrum_blueprints::observed::Observed;
 use castrum_blueprints::plan::{Action, Progress, forecast, prove};
+use castrum_blueprints::status::Phase;
 use castrum_provider_sim::{Component, Happened, Range, Settings};
 use castrum_tests::cluster::{Cluster, blob};
 use castrum_tests::gate::{Gate, Moment};
 use castrum_tests::rig::{Rig, on_sim};
-use castrum_tests::sketch::name;
+use castrum_tests::sketch::{Sketch, name};
 use castrum_tests::verdict::assert_whole;
 use serde_json::json;
 
@@ -202,6 +203,34 @@ fn an_installer_that_dies_on_the_way_back_is_followed_by_one_that_ends_it() {
     }
 }
 
+#[test]
+fn who_is_well_with_another_try_goes_back_with_one_that_is_not_and_stays_there() {
+    on_sim(async {
+        let (mut rig, before) = before_a_change_that_fails_on("edges-3").await;
+        let fails_on = |nodes: &[&str]| {
+            let breaks_with = nodes.iter().map(|node| format!("level = 2\nnode = {node}\n")).collect();
+            place(Component { breaks_with, ..Component::default() })
+        };
+        rig.settle(fails_on(&["edges-2", "edges-3"]));
+        let failed = applied(&rig, Progress::Partial).await.observed;
+        rig.settle(fails_on(&["edges-3"]));
+        let again = rig.apply_again(&failed).await.expect("rendered");
+        assert_eq!((again.progress, changed(&before, &again.observed)), (Some(Progress::Partial), vec![1]));
+    });
+}
+
+#[test]
+fn a_node_that_was_cordoned_meanwhile_goes_back_with_its_batch() {
+    on_sim(async {
+        let (rig, before) = before_a_change_that_fails_on("edges-3").await;
+        stopped_before_the_fall(&rig).await;
+        let (want, since) = (Availability::Cordoned, rig.world.now());
+        let pinned = PinnedAvailability { want, since, reason: None, patience_seconds: None, force: false };
+        rig.project.change(|lock| drop(lock.availability.insert(name("edges-2"), pinned)));
+        assert_eq!(changed(&before, &applied(&rig, Progress::Partial).await.observed), [1]);
+    });
+}
+
 /// With a runtime of this version, of which none goes back over the first two numbers.
 fn with_runtime(version: &str) -> Cluster {
     let mut cluster = cluster(1);
@@ -240,5 +269,24 @@ fn a_version_that_has_no_way_back_comes_in_no_batch_that_could_be_recalled() {
                 });
             assert_eq!(named.collect::<BTreeSet<_>>().len(), batches, "{next}");
         });
+    }
+}
+
+#[test]
+fn an_engine_that_does_not_start_is_not_taken_for_one_that_is_still_being_drained() {
+    for (phase, goes_on) in [(Phase::Waiting, true), (Phase::Starting, false)] {
+        let (before, mut sketch) = (Sketch::whole(&cluster(1)), Sketch::whole(&cluster(2)));
+        sketch.observed.nodes.insert(name("edges-8"), before.observed.nodes[&name("edges-8")].clone());
+        let said =
+            AvailabilityStatus { want: Availability::Drained, reached: false, workload: None, note: None };
+        sketch.says("edges-7", |status| status.availability = Some(said));
+        sketch.phase("edges-7", "runtime", phase);
+        sketch.desired.limits.canary_seconds = 0;
+        assert_eq!(
+            sketch.steps().iter().any(|id| id.starts_with("publish edges-8")),
+            goes_on,
+            "{}",
+            sketch.waits("change of edges-8")
+        );
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! well with A ──B comes, in a batch──▶ B, and A is kept ──a manifest recalls B──▶ A, on probation as any change
-//!                                                       └─any other manifest────▶ A is forgotten
+//!                                                       └─another change────────▶ A is forgotten
 //! ```
 //!
 //! Nobody but the node has what it ran before: the blueprint says something else by now. So it tells by digests what it could go
@@ -21,6 +21,11 @@ pub fn way_back(former: &Manifest, next: &Manifest) -> Option<WayBack> {
     let names = |manifest: &Manifest| manifest.components.iter().map(|c| c.name.clone()).collect::<Vec<_>>();
     let fits = names(former) == names(next) && former.credentials == next.credentials;
     fits.then(|| WayBack { batch, before: changed(next, former) })
+}
+
+/// Whether a node that could go the `way` back to `former` still needs that with `next`: it is recalled to it, or has the same way.
+pub fn keeps_former(former: &Manifest, way: Option<&WayBack>, next: &Manifest) -> bool {
+    !next.recall.is_empty() || (way.is_some() && way_back(former, next).as_ref() == way)
 }
 
 /// What a node converges to that has accepted `manifest`: with the components of `former` where these are recalled. A node that

@@ -143,7 +143,8 @@ fn last_fall<'a>(standing: &Standing<'a>) -> Option<&'a FellBack> {
     Some(fell_back).filter(|_| published.is_none_or(|published| published.generation <= fell_back.generation))
 }
 
-fn is_tried_again(desired: &Desired, name: &NodeName, standing: &Standing<'_>) -> bool {
+/// Whether somebody asked that the node try once more what it went back from, and it has not been given that yet.
+pub(super) fn is_tried_again(desired: &Desired, name: &NodeName, standing: &Standing<'_>) -> bool {
     last_fall(standing).is_some_and(|fall| desired.retry.get(name) == Some(&fall.generation))
 }
 

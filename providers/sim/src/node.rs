@@ -7,7 +7,8 @@ use castrum_blueprints::boot::{BOOT_FILE, BootConfig};
 use castrum_blueprints::manifest::Manifest;
 use castrum_blueprints::names::{ComponentName, Digest, ResourcePath, Role, Timestamp};
 use castrum_blueprints::node::{
-    Action, GivenUp, Ill, NodeFacts, Probation, UnitState, changed, is_tried, recalled, way_back,
+    Action, GivenUp, Ill, NodeFacts, Probation, UnitState, changed, is_tried, keeps_former, recalled,
+    way_back,
 };
 use castrum_blueprints::status::{FellBack, NodeStatus, Phase, WayBack};
 use serde::{Deserialize, Serialize};
@@ -203,10 +204,9 @@ impl Node {
         };
         let mut known = self.before.take().into_iter().chain(self.manifest.clone().filter(was_well));
         self.before = known.find(|before| is_tried(before, next));
-        self.way_back = self.before.as_ref().and_then(|before| way_back(before, next));
-        if next.recall.is_empty() {
-            self.former = self.before.clone().filter(|_| self.way_back.is_some());
-        }
+        let kept = self.former.take().filter(|former| keeps_former(former, self.way_back.as_ref(), next));
+        self.former = kept.or_else(|| self.before.clone().filter(|before| way_back(before, next).is_some()));
+        self.way_back = self.former.as_ref().and_then(|former| way_back(former, next));
         self.probation = self.before.is_some().then(|| Probation::begun(now));
         (self.manifest, self.content) = (Some(Arc::clone(next)), Some(next.content.clone()));
         self.fell_back = None;

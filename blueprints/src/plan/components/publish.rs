@@ -64,9 +64,10 @@ pub(super) fn publish(
         };
     }
     let mut manifest = with_terms(draft.observed, (draft.desired, held.name), &content.manifest);
-    let in_batch = manifest.role != Role::Master && !prospect.differing.is_empty();
-    if let Some(terms) = manifest.probation.as_mut().filter(|_| in_batch) {
-        terms.batch.clone_from(&turns.batch);
+    if let Some(terms) = manifest.probation.as_mut().filter(|_| held.standing.node.role != Role::Master) {
+        // What changes no component leaves the node in the batch that it is in.
+        let own = held.heard.status.way_back.as_ref().map(|way| &way.batch);
+        terms.batch = if prospect.differing.is_empty() { own } else { turns.batch.as_ref() }.cloned();
     }
     let reason = if restores {
         "its data is replaced by that of a backup".to_owned()

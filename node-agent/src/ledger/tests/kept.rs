@@ -92,7 +92,7 @@ fn the_way_back_from_what_is_on_probation_and_was_well_is_tried_as_any_change() 
 }
 
 #[test]
-fn what_was_before_a_batch_is_gone_back_to_when_it_is_recalled_and_is_forgotten_with_anything_else() {
+fn what_was_before_a_batch_is_gone_back_to_when_it_is_recalled_and_is_forgotten_with_another_change() {
     let cluster = Cluster::new();
     let identity = cluster.identity();
     let again = || Book::open(&cluster.path(), &identity).unwrap();
@@ -108,7 +108,8 @@ fn what_was_before_a_batch_is_gone_back_to_when_it_is_recalled_and_is_forgotten_
         book.passed().unwrap();
         (runs, is_tried)
     };
-    take(with(&cluster, 1, 1));
+    take(with(&cluster, 0, 1));
+    take(with_more(&cluster, (1, 2), in_batch));
     take(with_more(&cluster, (2, 2), in_batch));
     let before = again().way_back().expect("it is said when the probation is over").before;
     let recall =

@@ -48,18 +48,16 @@ impl<'a> Agents<'_, 'a> {
         let around = self.around;
         let recalls = due(around);
         let on_the_way = self.busy.iter().any(|node| !around.hope.is_stuck(node));
-        let mut room = around.desired.limits.agents_at_once;
         for node in recalls.keys().copied() {
-            let turn = if on_the_way || room == 0 {
-                Err(Refusal::turn("other nodes of its kind to be healthy after their change", true))
+            let away = self.busy.difference(&self.serving).count();
+            let full = away >= around.desired.limits.agents_at_once as usize;
+            let turn = if on_the_way || full || self.busy.contains(node) {
+                Err(self.after_others())
             } else {
                 self.leaves_others(node).and_then(|()| self.leaves_enough(node))
             };
             match turn {
-                Ok(()) => {
-                    self.begin(node);
-                    room -= 1;
-                }
+                Ok(()) => self.begin(node),
                 Err(refusal) => drop(refused.insert(node, *refusal)),
             }
         }
@@ -67,33 +65,41 @@ impl<'a> Agents<'_, 'a> {
     }
 }
 
-/// All that are well with a change which is to blame for the fall of another one of their batch.
+/// All that run a change which is to blame for the fall of another one of their batch.
 fn due<'a>(around: &Around<'a>) -> BTreeMap<&'a NodeName, Recall<'a>> {
-    let desired = around.desired;
-    let agents = || around.prospects(|role| role != Role::Master);
-    let fall = |(node, prospect): (&'a NodeName, &'a Prospect<'a>)| {
-        let fall = prospect.failed.filter(|fall| fall.failed.is_some())?;
-        Some((&way_back(around, node)?.batch.name, (node, fall)))
-            .filter(|_| all_healthy(&around.standings[node]))
-    };
-    let falls: BTreeMap<&String, (&NodeName, &FellBack)> = agents().filter_map(fall).collect();
+    let (desired, falls) = (around.desired, falls(around));
     if falls.is_empty() || desired.only.is_some() || !desired.restores.is_empty() {
         return BTreeMap::new();
     }
-    let rests = |(node, prospect): &(&NodeName, &Prospect<'_>)| {
-        let stays = !desired.replacing.contains(*node) && !around.hope.is_stuck(node);
+    let runs_it = |(node, prospect): &(&NodeName, &Prospect<'_>)| {
         let standing = &around.standings[*node];
+        let rests = prospect.given && is_well(desired, standing) && !around.hope.is_stuck(node);
         // Who has not taken up its recall yet runs what is wanted, and would be told at once to stay with that.
-        stays && (standing.awaited().is_some() || prospect.given && is_well(desired, standing))
+        let is_told = standing.awaited().is_some() && !prospect.is_behind();
+        (rests || is_told) && !desired.replacing.contains(*node)
     };
     let recall = |(node, _)| {
         let WayBack { batch, before } = way_back(around, node)?;
-        let mut falls = batch.beside.iter().chain([&batch.name]).filter_map(|name| falls.get(name));
+        let names = batch.beside.iter().chain([&batch.name]);
+        let mut falls = names.filter_map(|name| falls.get(name)).flatten();
         let (because, _) =
             falls.find(|(_, fall)| fall.at_fault().any(|(name, _)| before.contains_key(name)))?;
         Some((node, Recall { because, to: before }))
     };
-    agents().filter(rests).filter_map(recall).collect()
+    around.prospects(|role| role != Role::Master).filter(runs_it).filter_map(recall).collect()
+}
+
+/// By batch, who was not well with its change and is without it.
+fn falls<'a>(around: &Around<'a>) -> BTreeMap<&'a String, Vec<(&'a NodeName, &'a FellBack)>> {
+    let mut falls: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (node, prospect) in around.prospects(|role| role != Role::Master) {
+        let fall =
+            prospect.failed.filter(|fall| fall.failed.is_some() && all_healthy(&around.standings[node]));
+        if let Some((fall, way)) = fall.zip(way_back(around, node)) {
+            falls.entry(&way.batch.name).or_default().push((node, fall));
+        }
+    }
+    falls
 }
 
 fn way_back<'a>(around: &Around<'a>, node: &NodeName) -> Option<&'a WayBack> {

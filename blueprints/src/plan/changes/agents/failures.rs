@@ -5,7 +5,7 @@ use super::{Proof, has_got_some, proof_of};
 use crate::names::{NodeName, Role, Timestamp};
 use crate::plan::Gate;
 use crate::plan::changes::{AgentChange, Around, Prospect, Refusal, Standing};
-use crate::plan::components::{given_up, how};
+use crate::plan::components::{given_up, how, is_tried_again};
 use crate::status::FellBack;
 
 /// An agent that failed.
@@ -46,9 +46,8 @@ impl Failure<'_> {
     /// Whether another node would be given what this one failed with.
     pub(super) fn stops(&self, around: &Around<'_>, (node, prospect): (&NodeName, &Prospect<'_>)) -> bool {
         // Somebody asked for another try of the one that went back, whatever became of others.
-        let is_tried_again = around.desired.retry.contains_key(node);
         self.node != node
-            && !is_tried_again
+            && !is_tried_again(around.desired, node, &around.standings[node])
             && match &self.how {
                 How::WentBack(fall) => {
                     prospect.differing.iter().any(|name| fall.components.contains_key(*name))
