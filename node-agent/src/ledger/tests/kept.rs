@@ -97,7 +97,7 @@ fn what_was_before_a_batch_is_gone_back_to_when_it_is_recalled_and_is_forgotten_
     let identity = cluster.identity();
     let again = || Book::open(&cluster.path(), &identity).unwrap();
     let in_batch = |manifest: &mut Manifest| {
-        manifest.probation.as_mut().unwrap().batch = Some(Batch { name: "it".to_owned(), beside: [].into() })
+        manifest.probation.as_mut().unwrap().batch = Some(Batch { name: "it".to_owned(), beside: [].into() });
     };
     let take = |signed: SignedManifest| {
         let mut book = again();
