@@ -30,6 +30,10 @@ fn with_more(
     cluster.sign(SignedManifest { content: manifest.content, manifest: text, ..signed })
 }
 
+fn in_batch(manifest: &mut Manifest) {
+    manifest.probation.as_mut().unwrap().batch = Some(Batch { name: "it".to_owned(), beside: [].into() });
+}
+
 fn shown(book: &Book) -> String {
     book.manifest().unwrap().components[0].config["version"].clone()
 }
@@ -96,9 +100,6 @@ fn what_was_before_a_batch_is_gone_back_to_when_it_is_recalled_and_is_forgotten_
     let cluster = Cluster::new();
     let identity = cluster.identity();
     let again = || Book::open(&cluster.path(), &identity).unwrap();
-    let in_batch = |manifest: &mut Manifest| {
-        manifest.probation.as_mut().unwrap().batch = Some(Batch { name: "it".to_owned(), beside: [].into() });
-    };
     let take = |signed: SignedManifest| {
         let mut book = again();
         assert!(book.accept(signed, &identity).unwrap());
@@ -124,4 +125,31 @@ fn what_was_before_a_batch_is_gone_back_to_when_it_is_recalled_and_is_forgotten_
     book.fall_back(Ill { component: None, why: "it fails".to_owned() }, Timestamp(7)).unwrap();
     assert_eq!(shown(&again()), "1");
     assert_eq!(take(recall(5)).0, "2", "it has nothing to go back to any more");
+}
+
+#[test]
+fn there_is_no_way_back_from_a_batch_that_brings_another_component_or_other_keys() {
+    let has_way_back = |more: fn(&mut Manifest)| {
+        let cluster = Cluster::new();
+        let identity = cluster.identity();
+        let mut book = Book::open(&cluster.path(), &identity).unwrap();
+        book.accept(with(&cluster, 1, 1), &identity).unwrap();
+        settle(&mut book);
+        let next = with_more(&cluster, (2, 2), |manifest| {
+            in_batch(manifest);
+            more(manifest);
+        });
+        book.accept(next, &identity).unwrap();
+        book.way_back().is_some()
+    };
+    assert!(has_way_back(|_| {}));
+    assert!(!has_way_back(|manifest| {
+        let other = ComponentManifest { name: "other".parse().unwrap(), ..(*manifest.components[0]).clone() };
+        manifest.components.push(Arc::new(other.sealed()));
+    }));
+    assert!(!has_way_back(|manifest| {
+        let keys =
+            serde_json::json!({"authorities": ["CA"], "verify_keys": ["key"], "digest": Digest::of(b"")});
+        manifest.credentials = Some(serde_json::from_value(keys).unwrap());
+    }));
 }
