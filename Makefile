@@ -1,55 +1,49 @@
-# The two commands of the README are `make demo` and `make test`; the rest is what they are made of.
-# Everything built for use lands in $(DIST): the command line and the node agent beside it.
+# Start with `make demo` or `make test`. docs/testing.md describes the test suites.
 
 SHELL := /bin/bash
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 TRIPLE := x86_64-unknown-linux-gnu
+# The programs for users: the CLI, and the node agent and provider executables beside it.
 DIST := $(TARGET)/dist
 DEMO ?= blueprints/examples/local.yaml
 
-.PHONY: demo test test-quick test-aws test-worlds test-nodes test-long bench build build-aws build-tests agent setup setup-test format lint clean-demo
-# One after the other: the dependencies of `providers/aws` take one compiler of 7 to 8 GiB.
+# The providers that have a `test-provider-NAME` target. `make test-providers PROVIDERS=aws` selects some.
+PROVIDERS ?= local aws
+
+.PHONY: demo clean-demo build build-quick build-aws agent bench setup setup-test format lint lint-aws list-providers \
+	test test-providers test-e2e test-soak test-all \
+	test-unit test-sim test-smoke test-provider-local test-provider-aws test-scenarios test-soak-sim test-soak-aws
+# Compiling the AWS SDK takes 8 GiB, and tests on real nodes need the processors.
 .NOTPARALLEL:
 
-demo: setup build
+## Using Castrum
+
+demo: setup build-quick
 	$(DIST)/castrum apply $(DEMO) --yes
 	tests/workload.sh $(DIST)/castrum $(DEMO)
 
 clean-demo:
 	$(DIST)/castrum destroy $(DEMO) --yes
 
-test: setup-test build-tests
-	@tests/parts.sh $(TARGET)/told
+setup:
+	@tests/packages.sh build demo
 
-test-quick:
-	$(CARGO_TEST)
+# Lightly optimized, and the two programs share their compiled dependencies.
+build-quick:
+	cargo build --package castrum --package castrum-agent
+	install -D --strip -t $(DIST) $(TARGET)/debug/castrum $(TARGET)/debug/castrum-agent
 
-# These sleep for much of their time.
-test-aws:
-	$(CARGO_TEST) --test aws -- --test-threads 3
+# Fully optimized, for production use.
+build: agent
+	cargo build --release --package castrum
+	install -D $(TARGET)/release/castrum $(DIST)/castrum
 
-test-worlds:
-	$(CARGO_TEST) --test worlds
+# One small static file that runs on any distribution.
+agent:
+	RUSTFLAGS="-C target-feature=+crt-static" cargo build --package castrum-agent --profile agent --target $(TRIPLE)
+	install -D $(TARGET)/$(TRIPLE)/agent/castrum-agent $(DIST)/castrum-agent
 
-test-nodes:
-	$(CARGO_TEST) --test e2e
-
-# What does not fit into the hour of `make test`.
-test-long:
-	$(CARGO_TEST) --test e2e -- --ignored
-
-# Tests run the programs that are built for them anyway: a release would take all dependencies once more.
 AWS := castrum-provider-aws
-TESTED := $(TARGET)/tested
-test-quick test-aws test-worlds test-nodes test-long: export CASTRUM_BIN := $(abspath $(TESTED)/castrum)
-test-aws: export CASTRUM_PROVIDER_AWS := $(abspath $(TARGET)/debug/$(AWS))
-
-# Side by side: the SDK of AWS and the agent each end with minutes on one core.
-build-tests:
-	$(MAKE) agent & beside=$$!; $(MAKE) lint; built=$$?; wait $$beside && exit $$built
-	$(LINTED) cargo build --workspace --bins --test '*'
-	install -D -t $(TESTED) $(TARGET)/debug/castrum $(DIST)/castrum-agent
-
 build-aws:
 	cargo build --package $(AWS)
 	install -D --strip $(TARGET)/debug/$(AWS) $(DIST)/$(AWS)
@@ -57,31 +51,81 @@ build-aws:
 bench: build
 	cargo run --release --package castrum-tests --bin bench
 
-build: agent
-	cargo build --release --package castrum
-	install -D $(TARGET)/release/castrum $(DIST)/castrum
+## Test suites. Each one runs its steps in sequence and prints their durations.
 
-# One static file that runs on any distribution of the architecture.
-agent:
-	RUSTFLAGS="-C target-feature=+crt-static" cargo build --package castrum-agent --profile agent --target $(TRIPLE)
-	install -D $(TARGET)/$(TRIPLE)/agent/castrum-agent $(DIST)/castrum-agent
+SUITE = @MAKE="$(MAKE)" tests/suite.sh $@ $(TARGET)/test-logs
 
-# `cargo clippy` would go through all dependencies a second time, to check them only: here clippy looks on while tests are built.
-ARG := __CLIPPY_HACKERY__
-LINTED := env RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS="--no-deps$(ARG)--deny$(ARG)warnings$(ARG)"
+test:
+	$(SUITE) setup-test lint test-unit test-sim test-smoke
 
-# Always of the same packages: of others, dependencies would be built with other features.
-CARGO_TEST = $(LINTED) cargo test --workspace --no-fail-fast
+test-providers:
+	$(SUITE) setup-test lint $(if $(filter aws,$(PROVIDERS)),lint-aws) $(PROVIDERS:%=test-provider-%)
 
-lint: format
-	$(CARGO_TEST) --no-run --lib --bins --test '*'
+test-e2e:
+	$(SUITE) setup-test lint agent test-scenarios
+
+test-soak:
+	$(SUITE) setup-test lint lint-aws test-soak-sim test-soak-aws
+
+test-all:
+	$(SUITE) test test-providers test-e2e test-soak
+
+list-providers:
+	@echo $(PROVIDERS)
+
+## Steps of the suites. Each one also runs alone.
+
+setup-test:
+	@tests/packages.sh build demo test
+	@tests/aws/peer.sh $(TARGET)/moto-venv >/dev/null
 
 format:
 	cargo fmt --all --check
 
-setup:
-	@tests/packages.sh build demo
+# Clippy compiles our crates here, because `cargo clippy` would process all dependencies a second time.
+SEPARATOR := __CLIPPY_HACKERY__
+CARGO := env RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS="--no-deps$(SEPARATOR)--deny$(SEPARATOR)warnings$(SEPARATOR)" cargo
+# Always the default members: another selection would rebuild dependencies with other features.
+CARGO_TEST := $(CARGO) test --no-fail-fast
+# The programs that tests run, stripped because every node gets a copy of the agent.
+TESTED := $(abspath $(TARGET)/tested)
+test-%: export CASTRUM_BIN := $(TESTED)/castrum
+test-%: export CASTRUM_PROVIDER_AWS := $(TESTED)/$(AWS)
 
-setup-test:
-	@tests/packages.sh build demo test
-	@tests/aws/peer.sh $(TARGET)/moto-venv
+# Builds and lints all programs and tests, except the cloud providers.
+lint: format
+	$(CARGO_TEST) --no-run --lib --bins --test '*'
+	install -D --strip -t $(TESTED) $(TARGET)/debug/castrum $(TARGET)/debug/castrum-agent
+
+lint-aws:
+	$(CARGO) build --package $(AWS) --all-targets
+	install -D --strip -t $(TESTED) $(TARGET)/debug/$(AWS)
+
+# Many of these tests wait for a timer or a child process, so more threads than cores finish sooner.
+test-unit: lint
+	$(CARGO_TEST) -- --test-threads 4
+
+test-sim: lint
+	$(CARGO_TEST) --test worlds
+
+SMOKE := lifecycle:: existing::
+test-smoke: lint
+	$(CARGO_TEST) --test e2e -- $(SMOKE)
+
+test-provider-local: lint
+	$(CARGO_TEST) --test nodes
+
+test-provider-aws: lint lint-aws
+	$(CARGO_TEST) --package $(AWS)
+	$(CARGO_TEST) --test aws -- --test-threads 3
+
+# With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
+test-scenarios: lint agent
+	install -D -t $(TESTED)/release $(TESTED)/castrum $(DIST)/castrum-agent
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(SMOKE:%=--skip %) $(ONLY)
+
+test-soak-sim: lint
+	$(CARGO_TEST) --test worlds -- --ignored
+
+test-soak-aws: lint lint-aws
+	CASTRUM_ALL_POINTS=1 $(CARGO_TEST) --test aws -- --include-ignored --test-threads 3

@@ -99,7 +99,7 @@ running() {
     seen=$(swarm "service ps hello --filter desired-state=running --format '{{.Name}} on {{.Node}}: {{.CurrentState}} {{.Error}}'")
     (($(grep -c ': Running ' <<<"$seen") == replicas))
 }
-await 60 "$replicas replicas of hello to run" running
+await 180 "$replicas replicas of hello to run" running
 placed=$(sed 's/.* on \(.*\): Running.*/\1/' <<<"$seen" | sort -u | xargs)
 for node in $placed; do
     [[ " ${agents[*]} " == *" $node "* ]] || fail "hello runs on $node, which is no private agent"
@@ -115,7 +115,7 @@ for edge in "${edges[@]}"; do
         [[ $seen =~ ^hello\ from\ (hello-[0-9]+)$ ]] && answered[${BASH_REMATCH[1]}]=1
         ((${#answered[@]} == replicas))
     }
-    await 150 "all replicas of hello to answer through http://$edge/" all_answer
+    await 240 "all replicas of hello to answer through http://$edge/" all_answer
     printf '%-10s %s\n' answers "through http://$edge/ with 'Host: hello.castrum.test': $(printf '%s\n' "${!answered[@]}" | sort | xargs)"
 done
 
@@ -128,6 +128,6 @@ complete() {
     [[ $seen != *": Failed "* && $seen != *": Rejected "* ]] || fail "the job has failed: $seen"
     [[ $seen == *": Complete "* ]]
 }
-await 60 "the job to complete" complete
+await 180 "the job to complete" complete
 swarm "service rm castrum-proof" >/dev/null
 printf '%-10s %s\n' job "completed on $(sed 's/.* on \(.*\): Complete.*/\1/' <<<"$seen" | head -1)"

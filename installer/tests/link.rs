@@ -160,7 +160,7 @@ impl Dial for Tunnel {
 #[tokio::test]
 async fn a_tunnel_is_as_good_and_is_dialled_again_when_it_closed() {
     let world = World::new(1);
-    let master = world.master_with(1, Limits { head: Duration::from_millis(200), ..Limits::default() }).await;
+    let master = world.master_with(1, Limits { head: Duration::from_secs(2), ..Limits::default() }).await;
     let tunnel = Arc::new(Tunnel { to: master.address, dialled: AtomicUsize::new(0) });
     let dial: Arc<dyn Dial> = tunnel.clone();
     let client = MasterClient::new("masters-1".parse().unwrap(), dial, tls(&world, &[INSTALLER_DNS]));
@@ -169,7 +169,7 @@ async fn a_tunnel_is_as_good_and_is_dialled_again_when_it_closed() {
     }
     assert_eq!(tunnel.dialled.load(Ordering::SeqCst), 1, "one connection is enough");
     // The master closes what is idle.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
     client.self_status().await.unwrap();
     assert_eq!(tunnel.dialled.load(Ordering::SeqCst), 2);
 }

@@ -55,12 +55,11 @@ async fn a_terminal_works_on_the_node_and_is_itself_again_afterwards() {
         wait_for(&mut person, &mut shown, "on-vt220");
         resize(&person, 71, 21);
         run(&["kill", "-s", "WINCH", &std::process::id().to_string()]);
-        std::thread::sleep(Duration::from_millis(300));
-        person.write_all(b"stty size\n").unwrap();
+        person.write_all(b"until stty size | grep -q ^21; do sleep 0.05; done; stty size\n").unwrap();
         wait_for(&mut person, &mut shown, "21 71");
         // An interrupt is a key like any other: it must end the command there, not this program.
-        person.write_all(b"sleep 1000\n").unwrap();
-        std::thread::sleep(Duration::from_millis(300));
+        person.write_all(b"sh -c 'echo sleeping-$((6 * 7)); exec sleep 1000'\n").unwrap();
+        wait_for(&mut person, &mut shown, "sleeping-42");
         person.write_all(b"\x03").unwrap();
         person.write_all(b"exit 9\n").unwrap();
         person
@@ -82,11 +81,14 @@ async fn a_node_that_dies_gives_the_terminal_back() {
     let (person, program) = terminal();
     let here = Terminal { input: program.try_clone().unwrap(), output: program.try_clone().unwrap() };
     let death = async {
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        assert!(!tcgetattr(&program).unwrap().local_modes.contains(LocalModes::ECHO), "it is not raw");
+        let deadline = tokio::time::Instant::now() + SOON;
+        while tcgetattr(&program).unwrap().local_modes.contains(LocalModes::ECHO) {
+            assert!(tokio::time::Instant::now() < deadline, "the terminal never entered raw mode");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
         server.kill();
     };
-    let work = tokio::time::timeout(Duration::from_secs(10), shell(&session, here, None));
+    let work = tokio::time::timeout(2 * SOON, shell(&session, here, None));
     let (result, ()) = tokio::join!(work, death);
     assert!(result.unwrap().is_err());
     assert!(tcgetattr(&program).unwrap().local_modes.contains(LocalModes::ECHO));

@@ -3,6 +3,7 @@
 use castrum_tests::moto::Peer;
 
 #[test]
+#[ignore = "run by `make test-soak`"]
 fn the_gate_does_what_it_promises() {
     let (kept, said) = Peer::test_gate();
     assert!(kept, "{said}");

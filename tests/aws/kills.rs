@@ -113,11 +113,13 @@ async fn an_apply_killed_at_a_call_is_completed_by_one_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn a_growth_killed_at_a_call_is_completed_by_one_more() {
     Command::Grow.prove().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn a_shrinking_killed_at_a_call_is_completed_by_one_more() {
     Command::Shrink.prove().await;
 }

@@ -188,6 +188,7 @@ pub fn in_order(resources: &BTreeMap<ResourcePath, ResourceSpec>) -> Vec<(Resour
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn a_provider_killed_at_any_call_is_completed_by_the_next() {
     let peer = Peer::start();
     let mut camp = Camp::new(peer, small(1)).await;

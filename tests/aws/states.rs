@@ -78,21 +78,25 @@ async fn prove(command: Command) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn whatever_a_killed_apply_leaves_is_completed_by_one_more() {
     prove(Command::Apply).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn whatever_a_killed_growth_leaves_is_completed_by_one_more() {
     prove(Command::Grow).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn whatever_a_killed_shrinking_leaves_is_completed_by_one_more() {
     prove(Command::Shrink).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn whatever_a_killed_destroy_leaves_is_completed_by_one_more() {
     prove(Command::Destroy).await;
 }

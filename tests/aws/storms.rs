@@ -82,6 +82,7 @@ async fn losing(percent: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn one_answer_of_a_hundred_is_lost() {
     losing(1).await;
 }
@@ -92,21 +93,25 @@ async fn one_answer_of_ten_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn every_other_answer_to_a_change_is_lost() {
     losing(50).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn nearly_every_answer_to_a_change_is_lost() {
     losing(90).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn every_answer_to_a_change_is_lost() {
     losing(100).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn where_nothing_is_answered_at_all_a_run_ends_and_says_so() {
     let camp = Camp::new(Peer::start(), few()).await;
     let empty = camp.peer.account().await;
@@ -126,6 +131,7 @@ async fn where_nothing_is_answered_at_all_a_run_ends_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn every_other_change_is_an_error_of_the_service() {
     let faults = json!([
         { "action": "*", "changes": true, "chance": 50, "code": "InternalError", "status": 500 },
@@ -136,6 +142,7 @@ async fn every_other_change_is_an_error_of_the_service() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run by `make test-soak`"]
 async fn calls_are_limited_as_in_a_real_account() {
     let (name, limits) = ("limits of EC2".to_owned(), json!({ "buckets": true }));
     through(Weather { name, faults: json!([]), limits, stale: 0, cluster: small(2) }).await;

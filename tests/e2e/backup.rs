@@ -14,7 +14,7 @@ use crate::ended::{certificates_end, says_of_its_swarm};
 use crate::full::work_is_done;
 use crate::world::{APPLY, Cut, LARGE, Ran, World, catch, of_step, until, whether};
 
-const COMMAND: Duration = Duration::from_mins(1);
+const COMMAND: Duration = Duration::from_mins(2);
 /// A swarm that was founded anew has scheduled again what it holds, and engines have found each other.
 const SCHEDULED: Duration = Duration::from_mins(3);
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
@@ -76,7 +76,6 @@ fn what_quorum_stores_hold_is_taken_off_the_nodes_and_brought_back() {
 }
 
 #[test]
-#[ignore = "minutes for a rare way, which simulated worlds go as well: `make test-long`"]
 fn a_swarm_whose_founder_is_lost_is_founded_by_another_master() {
     let world = World::new("founder", LARGE, "limits: { silence: 10s }\n");
     world.apply_well();
@@ -189,7 +188,7 @@ fn one_master_is_enough(world: &World, names: &[String; 2]) {
 }
 
 /// The only one of a component.
-fn item_of<'a>(listed: &'a Value, component: &str) -> &'a Value {
+pub(crate) fn item_of<'a>(listed: &'a Value, component: &str) -> &'a Value {
     let items = listed["items"].as_array().expect("a list").iter();
     let mut own = items.filter(|item| item["component"] == component);
     own.next()
@@ -368,7 +367,7 @@ fn as_it_was_taken(world: &World) {
     assert!(!lock.contains("restores"), "{lock}");
 }
 
-fn get(world: &World, master: &str, key: &str) -> String {
+pub(crate) fn get(world: &World, master: &str, key: &str) -> String {
     world.on(master, &format!("sudo {ETCDCTL} get --print-value-only {key}")).trim().to_owned()
 }
 
@@ -381,13 +380,13 @@ fn json(ran: &Ran) -> Value {
     serde_json::from_str(&ran.stdout).expect("JSON")
 }
 
-fn taken(world: &World, more: &[&str]) -> Value {
+pub(crate) fn taken(world: &World, more: &[&str]) -> Value {
     let ran = run(world, &[&["backup", "-o", "json"], more].concat());
     eprintln!("a backup took {:?}", ran.took);
     json(&ran)
 }
 
-fn put(world: &World, key: &str, value: &str) {
+pub(crate) fn put(world: &World, key: &str, value: &str) {
     world.on("masters-1", &format!("sudo {ETCDCTL} put {key} {value}"));
 }
 

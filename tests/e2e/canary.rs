@@ -107,7 +107,7 @@ impl Canary {
             "the nodes' processes were not seen"
         );
         let read = |name: &str| fs::read_to_string(world.dir().join(name)).expect("a file of the project");
-        let status = world.start(&["status", "--output", "json"]).wait(Duration::from_secs(30));
+        let status = world.start(&["status", "--output", "json"]).wait(Duration::from_mins(2));
         let watched = world.watch();
         let mut places = vec![
             ("the journal".to_owned(), read(".castrum/journal.jsonl")),

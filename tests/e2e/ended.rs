@@ -9,7 +9,7 @@ use castrum_blueprints::wire::HeardStatus;
 use crate::faults::FAKE_TIME;
 use crate::world::{World, until, whether};
 
-const SOON: Duration = Duration::from_mins(1);
+const SOON: Duration = Duration::from_mins(2);
 
 /// Every engine has a certificate for more than nine years, also the one that founded the swarm.
 pub(crate) fn certificates_last(world: &World) {

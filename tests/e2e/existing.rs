@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::world::{Ground, SMALL, World, until};
 
-const COMMAND: Duration = Duration::from_secs(20);
+const COMMAND: Duration = Duration::from_mins(2);
 
 #[test]
 fn machines_that_exist_become_a_cluster_and_are_given_back_as_they_were() {
@@ -14,6 +14,7 @@ fn machines_that_exist_become_a_cluster_and_are_given_back_as_they_were() {
     let machines = 1..=world.nodes().len();
     let before: Vec<_> = machines.clone().map(|number| settled(&ground, number)).collect();
 
+    world.edit("stack:", "limits: { boot: 10m, settle: 8m, silence: 2m }\nstack:");
     let made = world.apply_well();
     println!("healthy after {:?}", made.took);
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
@@ -66,7 +67,7 @@ fn take_back(world: &World, ground: &Ground) {
 /// Looks until two looks are alike: services that somebody called for a moment end by themselves.
 fn settled(ground: &Ground, number: usize) -> BTreeSet<String> {
     let mut last = ground.inventory(number);
-    until(Duration::from_secs(20), "a machine at rest", || {
+    until(Duration::from_mins(2), "a machine at rest", || {
         std::thread::sleep(Duration::from_secs(1));
         let now = ground.inventory(number);
         let changed = format!("{:?}", now.symmetric_difference(&last).collect::<Vec<_>>());

@@ -34,7 +34,7 @@ fn a_change_that_does_not_work_is_tried_on_one_node_which_goes_back() {
     world.destroy_well();
 }
 
-fn is_tried_on_one_which_goes_back(world: &World, why: &str) {
+pub(crate) fn is_tried_on_one_which_goes_back(world: &World, why: &str) {
     let before = world.units();
     let ran = world.apply();
     assert_eq!(ran.code, HEALTH, "{}", ran.tail());
@@ -44,7 +44,7 @@ fn is_tried_on_one_which_goes_back(world: &World, why: &str) {
     let given_to = given(world);
     let [first] = given_to.as_slice() else { panic!("somebody else got it: {given_to:?}") };
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
-    world.await_healthy(Duration::from_secs(10), &nodes, |_| true);
+    world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
     let after = world.units();
     let other = |unit: &&(String, String)| before.get(*unit) != after.get(*unit);
     let started: Vec<_> = after.keys().filter(other).collect();

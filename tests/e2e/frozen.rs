@@ -60,11 +60,11 @@ fn hold_up_nobody(world: &World, apply: Running, frozen: &[&str]) {
     }
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
     let others: Vec<&str> = nodes.iter().copied().filter(|node| !frozen.contains(node)).collect();
-    world.await_healthy(Duration::from_secs(10), &others, |_| true);
+    world.await_healthy(Duration::from_mins(2), &others, |_| true);
 
     world.set_power(frozen, PowerState::On);
     eprintln!("whole after {:?}", world.apply_well().took);
-    world.await_healthy(Duration::from_secs(10), &nodes, |_| true);
+    world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
     world.assert_nothing_double();
     world.destroy_well();
 }

@@ -9,7 +9,7 @@ use castrum_provider::PowerState;
 use crate::canary::{Argv, Canary};
 use crate::world::{LARGE, Running, World, of_step, program};
 
-const SETTLE: Duration = Duration::from_secs(90);
+const SETTLE: Duration = Duration::from_mins(3);
 /// The exit code of a safety guard.
 const REFUSED: i32 = 24;
 
@@ -66,7 +66,7 @@ fn a_check_of_ones_own_is_a_gate(world: &World) {
     assert!(runs("agents-1") && runs("public-1") && !runs("masters-1"), "{}", checks.stdout);
     for (sign, seen) in [("objection", "is critical: somebody objects"), ("slow", "is unknown")] {
         world.on("agents-1", &format!("touch /tmp/{sign}"));
-        crate::world::until(Duration::from_secs(20), "the gate to close", || {
+        crate::world::until(Duration::from_mins(2), "the gate to close", || {
             if gate("1").code == 0 { Err("it is open".to_owned()) } else { Ok(()) }
         });
         let waits = world.start(&["explain", "wait", "agents-1", "--output", "json"]).wait(SETTLE);
@@ -85,7 +85,7 @@ fn on_node(checks: &str, node: &str) -> bool {
 
 fn all_are_healthy(world: &World) {
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
-    world.await_healthy(Duration::from_secs(10), &nodes, |_| true);
+    world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
     let status = world.start(&["status", "--output", "json"]).wait(SETTLE);
     assert_eq!(status.code, 0, "{}", status.tail());
     let _: serde_json::Value = serde_json::from_str(&status.stdout).expect("status is JSON");
@@ -118,7 +118,7 @@ fn a_second_apply_changes_nothing(world: &World) {
 pub(crate) fn work_is_done(world: &World) {
     let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("workload.sh"));
     command.arg(program()).arg(world.blueprint()).env("XDG_CONFIG_HOME", world.dir().join("config"));
-    let ran = Running::start(command, world.dir()).wait(Duration::from_mins(4));
+    let ran = Running::start(command, world.dir()).wait(crate::world::APPLY);
     assert_eq!(ran.code, 0, "the workload was not carried\n{}", ran.tail());
     for proof in ["hello-1 hello-2", "job        completed"] {
         assert!(ran.stdout.contains(proof), "no `{proof}`\n{}", ran.tail());

@@ -35,7 +35,7 @@ fn an_apply_killed_at_any_moment_is_completed_by_the_next() {
     world.apply_well();
     assert_eq!(world.id(), id, "it is another cluster");
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
-    world.await_healthy(Duration::from_secs(10), &nodes, |_| true);
+    world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
     world.assert_nothing_double();
     world.apply_well();
     assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "there was something left to do");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::world::{APPLY, World, until, whether};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 3)];
-const COMMAND: Duration = Duration::from_mins(1);
+const COMMAND: Duration = Duration::from_mins(2);
 const TASKS: usize = 6;
 /// An image with nothing in it: what it runs is the node's own.
 const IMAGE: &str = "mkdir -p /run/empty/usr && cd /run/empty && ln -sf usr/bin bin && ln -sf usr/lib lib && \

@@ -16,6 +16,7 @@ mod full;
 mod keys;
 mod killed;
 mod leaving;
+mod lifecycle;
 mod members;
 mod preflight;
 mod recover;

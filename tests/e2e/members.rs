@@ -69,7 +69,6 @@ fn masters_come_are_lost_and_go_while_the_store_is_written_to() {
 }
 
 #[test]
-#[ignore = "minutes for a rare way, which simulated worlds go as well: `make test-long`"]
 fn masters_get_other_names_all_at_once_and_the_store_and_the_swarm_go_on() {
     let world = World::new("renamed", &[("masters", "master", 3), ("agents", "agent", 1)], "");
     world.apply_well();
@@ -124,7 +123,7 @@ fn nothing_is_lost(world: &World) {
 }
 
 /// The names of those that have a vote, all of which have started.
-fn members(world: &World) -> Vec<String> {
+pub(crate) fn members(world: &World) -> Vec<String> {
     members_by(world, "masters-1")
 }
 
@@ -141,7 +140,7 @@ fn members_by(world: &World, master: &str) -> Vec<String> {
 }
 
 /// How many managers the swarm has, all of which are reachable.
-fn managers(world: &World) -> usize {
+pub(crate) fn managers(world: &World) -> usize {
     managers_by(world, "masters-1")
 }
 
@@ -155,7 +154,7 @@ fn managers_by(world: &World, master: &str) -> usize {
 
 /// A change leaves that one for last.
 fn who_leads_the_swarm_is_seen(world: &World) {
-    until(Duration::from_secs(30), "the leader of the swarm to be told", || {
+    until(Duration::from_mins(2), "the leader of the swarm to be told", || {
         let list = format!("sudo {DOCKER} node ls --format '{{{{.Hostname}}}} {{{{.ManagerStatus}}}}'");
         let list = world.on("masters-1", &list);
         let leads: Vec<&str> = list.lines().filter_map(|line| line.trim().strip_suffix(" Leader")).collect();

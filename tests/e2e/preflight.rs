@@ -12,8 +12,8 @@ use serde_json::Value;
 use crate::world::{APPLY, World, catch};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 4)];
-const COMMAND: Duration = Duration::from_secs(20);
-const MADE: Duration = Duration::from_mins(1);
+const COMMAND: Duration = Duration::from_mins(2);
+const MADE: Duration = Duration::from_mins(2);
 /// In a machine's network: its link to all others.
 const LINK: &str = "$(ip -o link | awk -F': ' '$2 !~ /^lo/ {print $2}' | cut -d@ -f1 | head -n1)";
 /// On `agents-1`.

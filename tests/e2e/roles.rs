@@ -19,7 +19,7 @@ fn a_private_agent_and_a_public_one_change_their_roles() {
     let steps = world.journal().last_steps();
     let at = |step: &str| steps.iter().position(|done| done == step).expect(step);
     assert!(at("end replacement of agents-1") < at("cordon public-1"), "somebody serves: {steps:#?}");
-    until(Duration::from_secs(10), "the new public agent to answer", || match edge_of(&world, "agents-1") {
+    until(Duration::from_mins(2), "the new public agent to answer", || match edge_of(&world, "agents-1") {
         said if said == "ok" => Ok(()),
         said => Err(said),
     });

@@ -71,7 +71,7 @@ fn agents_succeed_each_other_and_one_that_does_not_come_up_makes_place_again() {
     assert_eq!(agents(&world), first);
     assert_eq!(components(&world), units, "something was restarted");
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
-    world.await_healthy(Duration::from_secs(10), &nodes, |_| true);
+    world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
     world.destroy_well();
 }
 

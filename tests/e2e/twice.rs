@@ -49,7 +49,7 @@ fn apply_in(world: &World, dir: &Path) -> Running {
 
 fn all_is_there_once(world: &World) {
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
-    world.await_healthy(Duration::from_secs(30), &nodes, |_| true);
+    world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
     world.assert_nothing_double();
     world.apply_well();
     assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "there was something left to do");

@@ -6,8 +6,10 @@ use castrum_blueprints::planted::{Bug, with};
 use castrum_tests::hunt::{Script, Tally, live};
 use castrum_tests::tell;
 
-/// How many lives every build lives through.
-const SEEDS: u64 = 100;
+/// How many seeds `make test` runs, besides the regression seeds below.
+const SEEDS: u64 = 25;
+/// How many seeds `make test-soak` runs.
+const SOAK_SEEDS: u64 = 300;
 
 /// Others that show what those do not: a change that has to be asked for again, masters that die while others leave, a manifest that
 /// cannot be given, a founder that dies before others have joined through it, a machine that is lost while its place shows the past,
@@ -21,9 +23,29 @@ const MORE: [u64; 33] = [
 
 #[test]
 fn nothing_is_found_in_lives_in_which_everything_goes_wrong() {
+    let tally = assert_no_violations(0..SEEDS);
+    assert!(tally.deaths > 0 && tally.restarts > 0, "the scenarios injected too few faults: {tally}");
+}
+
+#[test]
+fn regression_seeds_violate_no_invariant() {
+    assert_no_violations(MORE);
+}
+
+#[test]
+#[ignore = "run by `make test-soak`"]
+fn many_seeds_cover_every_fault_and_violate_no_invariant() {
+    let tally = assert_no_violations((0..SOAK_SEEDS).chain(MORE));
+    assert!(tally.deaths > 20 && tally.restarts > 500, "the lives are too quiet: {tally}");
+    assert!(tally.retries > 0 && tally.recalls > 0, "no change was ever taken back and tried again: {tally}");
+    assert_eq!(tally.faults.len(), 18, "some kind of fault never happened: {tally}");
+}
+
+/// Simulates one scenario for each seed, and returns the counts of their events.
+fn assert_no_violations(seeds: impl IntoIterator<Item = u64>) -> Tally {
     let mut tally = Tally::default();
     let mut found = Vec::new();
-    for seed in (0..SEEDS).chain(MORE) {
+    for seed in seeds {
         let life = live(&Script::draw(seed));
         found.extend(life.findings.first().map(|finding| (seed, finding.to_string())));
         tally.add(&life.tally);
@@ -31,9 +53,7 @@ fn nothing_is_found_in_lives_in_which_everything_goes_wrong() {
     tell(&tally);
     let again = "to see one again: cargo run -p castrum-tests --bin hunt -- --seed N";
     assert_eq!(found, [], "{again}");
-    assert!(tally.deaths > 20 && tally.restarts > 500, "the lives are too quiet: {tally}");
-    assert!(tally.retries > 0 && tally.recalls > 0, "no change was ever taken back and tried again: {tally}");
-    assert_eq!(tally.faults.len(), 18, "some kind of fault never happened: {tally}");
+    tally
 }
 
 #[test]
@@ -68,6 +88,7 @@ fn last_found_in(bug: Bug) -> u64 {
 }
 
 #[test]
+#[ignore = "run by `make test-soak`"]
 fn every_planted_bug_is_found() {
     let next = AtomicUsize::new(0);
     let hunt = || {

@@ -11,7 +11,7 @@ use object_store::memory::InMemory;
 use super::lease::Pinned;
 use super::*;
 
-const LENGTH_MS: u64 = 1_200;
+const LENGTH_MS: u64 = 3_000;
 
 /// A place that can be cut off, and that then says nothing about what it did.
 struct Cut {

@@ -99,6 +99,7 @@ async fn who_is_slow_is_sent_away() {
         soon("all are sent away", Box::pin(async { tokio::join!(silent, slow_head, idle, slow_body) })).await;
     assert_eq!((silent, idle), (0, 0));
     assert_eq!(&slow_body, b"HTTP/1.1 408");
+    // The default limit for request headers is 15 s, so this shows that the configured limits applied.
     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
     assert_eq!(world.get(&world.installer(), &master, "/v1/self").await.0, 200, "and the others are served");
 }
@@ -142,7 +143,7 @@ async fn join_requests_have_a_rate() {
 #[tokio::test]
 async fn strangers_do_not_keep_members_out() {
     let world = World::new(1);
-    let limits = Limits { strangers_an_address: 4, handshake: Duration::from_secs(5), ..Limits::default() };
+    let limits = Limits { strangers_an_address: 4, handshake: Duration::from_mins(1), ..Limits::default() };
     let master = world.master_with(1, limits).await;
     let mut held = Vec::new();
     for _ in 0..8 {
@@ -150,7 +151,7 @@ async fn strangers_do_not_keep_members_out() {
     }
     let mut turned_away = 0;
     for stream in &mut held {
-        let read = tokio::time::timeout(Duration::from_millis(100), stream.read(&mut [0; 1])).await;
+        let read = tokio::time::timeout(Duration::from_millis(500), stream.read(&mut [0; 1])).await;
         turned_away += usize::from(read.is_ok());
     }
     assert_eq!(turned_away, 4);

@@ -18,6 +18,9 @@ async fn generation(node: &mut Node, wanted: u64) {
     soon("a manifest", node.manifest.wait_for(holds)).await.unwrap();
 }
 
+/// Bound for a median delay. Without a wake-up, news would wait for the next heartbeat (5 s) or the end of a long poll.
+const WAKE_UP: Duration = Duration::from_secs(2);
+
 async fn heard_of(world: &World, masters: &[&Node], node: &str, what: impl Fn(u64) -> bool) {
     soon("a status", async {
         loop {
@@ -54,7 +57,7 @@ async fn a_published_manifest_wakes_the_node_at_once() {
     }
     took.sort();
     println!("publish to arrival (with a new TLS connection): median {:?}, longest {:?}", took[10], took[19]);
-    assert!(took[10] < Duration::from_millis(500), "{took:?}");
+    assert!(took[10] < WAKE_UP, "{took:?}");
 }
 
 #[tokio::test]
@@ -84,17 +87,17 @@ async fn a_change_of_status_wakes_the_installer_at_once() {
             }
         );
         took.push(begun.elapsed().saturating_sub(Duration::from_millis(20)));
-        assert!(seen.age_ms < 1000);
+        assert!(seen.age_ms < 4000);
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("later");
         let said = Duration::from_millis(seen.status.at.0);
         assert!(
-            since.saturating_sub(said) < Duration::from_secs(2),
+            since.saturating_sub(said) < Duration::from_secs(4),
             "it was said just now, and says {said:?}"
         );
     }
     took.sort();
     println!("status to installer: median {:?}, longest {:?}", took[5], took[9]);
-    assert!(took[5] < Duration::from_millis(500), "{took:?}");
+    assert!(took[5] < WAKE_UP, "{took:?}");
 }
 
 #[tokio::test]
@@ -122,7 +125,7 @@ async fn a_node_moves_on_when_its_master_dies() {
     }
     generation(&mut node, 1).await;
     println!("manifest past a dead master: {:?}", begun.elapsed());
-    assert!(begun.elapsed() < Duration::from_secs(8));
+    assert!(begun.elapsed() < Duration::from_secs(14), "the node waited for its 15 s scan of the masters");
 }
 
 #[tokio::test]

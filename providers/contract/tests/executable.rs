@@ -113,11 +113,11 @@ fn a_program_that_is_being_written_is_waited_for() {
         let executable = provider(&folder);
         let path = folder.path().join("castrum-provider-empty");
         let busy = std::fs::OpenOptions::new().append(true).open(path).expect("a program");
+        let began = Instant::now();
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(300));
             drop(busy);
         });
-        let began = Instant::now();
         let started = ProcessProvider::start(executable, hello(), Deadlines::default()).await;
         started.unwrap_or_else(|failure| panic!("{failure}")).shutdown().await;
         assert!(began.elapsed() >= Duration::from_millis(250), "it was not busy");
@@ -148,7 +148,7 @@ fn the_end_of_the_input_is_the_end_of_the_program() {
             if let Some(ended) = child.try_wait().expect("a child") {
                 break ended.code();
             }
-            if began.elapsed() > Duration::from_secs(10) {
+            if began.elapsed() > Duration::from_mins(1) {
                 child.kill().expect("killed");
                 panic!("it does not end after {input:?}");
             }

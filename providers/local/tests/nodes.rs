@@ -126,7 +126,7 @@ fn power_works_as_a_machines_does() {
     let began = Instant::now();
     test.run(power.set(&machine, PowerState::Off)).unwrap();
     println!("  clean stop in {:.1?}", began.elapsed());
-    assert!(began.elapsed() < Duration::from_secs(15), "it shut down by itself");
+    assert!(began.elapsed() < Duration::from_secs(20), "the node was killed after the shutdown timeout");
     is(PowerState::Off);
     assert!(!world.has_banner(1));
     let refused = test.run(power.set(&machine, PowerState::Paused)).unwrap_err();

@@ -200,7 +200,11 @@ async fn machines_that_do_not_answer_hide_none_of_the_others() {
     frozen.signal("STOP");
     let before = Instant::now();
     let seen = ssh.observe().await;
-    assert!(before.elapsed() < Duration::from_secs(8), "{:?}: not in parallel", before.elapsed());
+    assert!(
+        before.elapsed() < Duration::from_secs(20),
+        "{:?}: the 5 s connect timeout did not apply",
+        before.elapsed()
+    );
     assert!(seen.blind.is_empty());
     let notes: Vec<_> =
         seen.seen.values().map(|seen| (seen.ready, seen.note.clone().unwrap_or_default())).collect();

@@ -89,7 +89,8 @@ async fn a_gate_that_dies_takes_the_session_with_it() {
     };
     let (result, killed) = tokio::join!(running, death);
     assert_eq!(result.unwrap_err().kind(), SshErrorKind::Lost);
-    assert!(killed.elapsed() < Duration::from_secs(3), "{:?}", killed.elapsed());
+    // Unanswered keepalives would take longer than this.
+    assert!(killed.elapsed() < Duration::from_secs(10), "{:?}", killed.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

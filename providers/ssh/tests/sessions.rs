@@ -273,7 +273,7 @@ async fn a_tunnel_of_a_lost_session_is_not_an_end_of_file() {
     let mut buffer = [0; 16];
     let writing = writer.write_all(&[1; 8]);
     let both = async { tokio::join!(reader.read(&mut buffer), writing) };
-    let (read, wrote) = tokio::time::timeout(Duration::from_secs(5), both).await.unwrap();
+    let (read, wrote) = tokio::time::timeout(SOON, both).await.unwrap();
     assert_eq!(read.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     assert_eq!(wrote.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 }
@@ -319,7 +319,8 @@ async fn a_server_killed_in_mid_stream_is_noticed_at_once() {
     let (result, killed) = tokio::join!(stream, death);
     let error = result.unwrap_err();
     assert_eq!(error.kind(), SshErrorKind::Lost, "{error}");
-    assert!(killed.elapsed() < Duration::from_secs(2), "{:?}", killed.elapsed());
+    // Unanswered keepalives would take longer than this.
+    assert!(killed.elapsed() < Duration::from_secs(10), "{:?}", killed.elapsed());
     assert!(session.is_closed());
     let after = session.exec("true", (), &Limits::default()).await.unwrap_err();
     assert_eq!(after.kind(), SshErrorKind::Lost);
@@ -343,10 +344,11 @@ async fn a_hung_server_hits_the_deadline_and_leaves_no_socket() {
         let hung = hung.unwrap_err();
         assert!(matches!(hung, SshError::TimedOut { .. }), "{hung}");
     }
-    assert!(before.elapsed() < Duration::from_secs(3), "{:?}", before.elapsed());
+    // Unanswered keepalives would take longer than this.
+    assert!(before.elapsed() < Duration::from_secs(10), "{:?}", before.elapsed());
     assert!(sockets_to(server.port) > 0);
     drop(session);
-    let until = Instant::now() + Duration::from_secs(5);
+    let until = Instant::now() + Duration::from_secs(10);
     while sockets_to(server.port) > 0 {
         assert!(Instant::now() < until, "the connection stays open although nobody holds the session");
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -26,7 +26,7 @@ const USER: &str = "keeper";
 
 /// Cloud-init's last word.
 const BOOTED: &str = "/var/lib/cloud/data/result.json";
-const BOOT: Duration = Duration::from_mins(1);
+const BOOT: Duration = Duration::from_mins(5);
 
 /// The machines of one project folder, `rack-1` and so on.
 pub struct Ground {

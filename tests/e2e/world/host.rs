@@ -54,7 +54,7 @@ impl World {
         let mut declared: Vec<_> = self.nodes().iter().map(|node| format!("{node} Ready")).collect();
         declared.sort();
         // A new leader knows of nobody how they are, until they have come to it.
-        until(Duration::from_mins(1), &format!("the members of the swarm to be {declared:?}"), || {
+        until(Duration::from_mins(3), &format!("the members of the swarm to be {declared:?}"), || {
             let members = self.swarm_members("masters-1", "{{.Hostname}} {{.Status}}");
             if members == declared { Ok(()) } else { Err(members.join(", ")) }
         });

@@ -11,7 +11,7 @@ use castrum_provider::PowerState;
 
 use super::{World, until, whether};
 
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_mins(2);
 /// Rules for packets, by the tool that the cluster's engine brought to every node; ours are in one chain.
 const TABLES: &str = "
 store=/opt/castrum/active/docker/store/usr

@@ -31,8 +31,8 @@ pub use witness::Witness;
 const PROJECTS: &str = "/var/tmp/castrum-e2e";
 
 /// No apply of these tests takes longer, even on a busy machine.
-pub const APPLY: Duration = Duration::from_mins(4);
-const DESTROY: Duration = Duration::from_mins(2);
+pub const APPLY: Duration = Duration::from_mins(10);
+const DESTROY: Duration = Duration::from_mins(5);
 
 /// Three masters, a private agent and a public one.
 pub const LARGE: &[(&str, &str, u32)] =
@@ -190,7 +190,7 @@ pub fn program() -> PathBuf {
     let path = std::env::var_os("CASTRUM_BIN").map_or_else(built, PathBuf::from);
     assert!(
         path.is_file(),
-        "`{}` is not there: build it with `make build-tests`, or set `CASTRUM_BIN`",
+        "`{}` is not there: build it with `make build-quick`, or set `CASTRUM_BIN`",
         path.display()
     );
     std::path::absolute(path).expect("a path")

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Ran, World};
 
-const COMMAND: Duration = Duration::from_secs(30);
+const COMMAND: Duration = Duration::from_mins(2);
 
 /// The units of Castrum on all nodes, by node and unit: which start of each it is.
 pub type Units = BTreeMap<(String, String), String>;

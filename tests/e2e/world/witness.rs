@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::{World, until, whether};
 
 const SCRIPT: &str = include_str!("witness.py");
-const SOON: Duration = Duration::from_secs(30);
+const SOON: Duration = Duration::from_mins(2);
 
 /// Looks ten times a second, until it is dropped.
 pub struct Witness {

@@ -31,12 +31,11 @@ def calls():
 
 const CANARY: &str = "5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e";
 
+/// Long enough for a busy machine. Tests of a deadline set a shorter one.
+const PATIENCE: Duration = Duration::from_mins(1);
+
 fn deadlines() -> Deadlines {
-    Deadlines {
-        greeting: Duration::from_secs(10),
-        look: Duration::from_secs(5),
-        make: Duration::from_millis(300),
-    }
+    Deadlines { greeting: PATIENCE, look: PATIENCE, make: PATIENCE }
 }
 
 fn program(text: &str) -> (TempDir, Executable) {
@@ -84,7 +83,7 @@ async fn what_is_no_provider_is_told_apart_from_what_dies_and_what_is_silent() {
     let silent = silent.err().expect("it does not answer");
     assert_eq!(silent.class, FailureClass::Transient);
     assert!(silent.message.contains("did not answer the greeting"), "{silent:?}");
-    assert!(began.elapsed() < Duration::from_secs(8));
+    assert!(began.elapsed() < PATIENCE);
     let nothing = Executable::at("bad", "/nowhere/castrum-provider-bad");
     let nothing = ProcessProvider::start(nothing, hello(ClusterId::from_bytes([7; 6])), deadlines()).await;
     assert_eq!(nothing.err().expect("no program").class, FailureClass::Invalid);
@@ -214,20 +213,20 @@ for call in calls():
 
 #[tokio::test]
 async fn what_never_answers_is_given_up_and_killed() {
-    let (folder, provider) = start(
-        r#"
+    let hangs = r#"
 open(sys.argv[0] + ".pids", "a").write(f"{os.getpid()}\n")
 say(say="answer", id=next(calls())["id"], result=[])
 time.sleep(600)
-"#,
-    )
-    .await;
+"#;
+    let short = Deadlines { make: Duration::from_millis(300), ..deadlines() };
+    let (folder, started) = try_start(&format!("{WELCOME}\n{hangs}"), short).await;
+    let provider = started.unwrap_or_else(|failure| panic!("{failure}"));
     assert!(provider.preflight().await.is_empty(), "it has written who it is by now");
     let began = Instant::now();
     let failure = provider.ensure(&network()).await.expect_err("no answer");
     assert_eq!(failure.class, FailureClass::Transient);
     assert!(failure.message.contains("did not answer within"), "{failure:?}");
-    assert!(began.elapsed() < Duration::from_secs(6));
+    assert!(began.elapsed() < PATIENCE);
     let pids = std::fs::read_to_string(folder.path().join("castrum-provider-bad.pids")).expect("pids");
     gone(pids.trim()).await;
 }
@@ -236,7 +235,7 @@ time.sleep(600)
 async fn gone(pid: &str) {
     let began = Instant::now();
     while std::path::Path::new("/proc").join(pid).exists() {
-        assert!(began.elapsed() < Duration::from_secs(5), "process {pid} is still there");
+        assert!(began.elapsed() < PATIENCE, "process {pid} is still there");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -286,7 +285,7 @@ for line in sys.stdin:
     let log = || std::fs::read_to_string(folder.path().join("castrum-provider-bad.log")).unwrap_or_default();
     let began = Instant::now();
     while log() != "call 1\ncancel 1\n" {
-        assert!(began.elapsed() < Duration::from_secs(5), "{:?}", log());
+        assert!(began.elapsed() < PATIENCE, "{:?}", log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -19,7 +19,7 @@ use castrum_provider::{
 use castrum_provider_local::{Local, LocalOptions, leftovers};
 use tokio::runtime::Runtime;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const PATIENCE: Duration = Duration::from_mins(3);
 
 /// One test: its folder, its runtime, and the clusters that it must not leave behind.
 pub struct Test {
@@ -299,7 +299,7 @@ pub fn wait_no_process(text: &str) {
     let named = |file: &String| std::fs::read_to_string(file).unwrap_or_default().contains(text);
     let began = Instant::now();
     while process_files("cmdline").iter().any(named) {
-        assert!(began.elapsed() < Duration::from_secs(5), "processes of `{text}` outlive their maker");
+        assert!(began.elapsed() < PATIENCE, "processes of `{text}` outlive their maker");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
