@@ -5,6 +5,8 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 TRIPLE := x86_64-unknown-linux-gnu
 # The programs for users: the CLI, and the node agent and provider executables beside it.
 DIST := $(TARGET)/dist
+# It would replace the wrapper that links the agent statically (.cargo/config.toml).
+unexport RUSTC_WRAPPER
 DEMO ?= blueprints/examples/local.yaml
 
 # The providers that have a `test-provider-NAME` target. `make test-providers PROVIDERS=aws` selects some.
@@ -30,8 +32,8 @@ setup:
 
 # Lightly optimized, and the two programs share their compiled dependencies.
 build-quick:
-	cargo build --package castrum --package castrum-agent
-	install -D --strip -t $(DIST) $(TARGET)/debug/castrum $(TARGET)/debug/castrum-agent
+	cargo build --profile quick --package castrum --package castrum-agent
+	install -D -t $(DIST) $(TARGET)/quick/castrum $(TARGET)/quick/castrum-agent
 
 # Fully optimized, for production use.
 build: agent

@@ -10,10 +10,11 @@ use crate::written::{
 use castrum::view::get_view::Subject;
 use castrum::view::wait_gate::Gate;
 
-const DOCUMENTS: [&str; 6] = [
+const DOCUMENTS: [&str; 7] = [
     "README.md",
     "ARCHITECTURE.md",
     "CHANGELOG.md",
+    "docs/testing.md",
     "providers/CONTRACT.md",
     "providers/PROTOCOL.md",
     "providers/aws/README.md",
