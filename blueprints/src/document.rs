@@ -27,6 +27,7 @@ pub use fields::API_VERSION;
 pub use finding::{Code, Finding, Findings, Severity};
 pub(crate) use finding::{Found, Remark};
 pub(crate) use suggest::did_you_mean;
+pub use words::seconds;
 
 use path::{Step, is_unshowable, show};
 use shape::Shape;

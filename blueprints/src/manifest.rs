@@ -36,7 +36,7 @@ pub const ACTIVE_DIR: &str = "/opt/castrum/active";
 pub const STATE_DIR: &str = "/var/lib/castrum";
 /// Where files lie that a process reads at its first start only: `FIRST_DIR/<component>`.
 pub const FIRST_DIR: &str = "/var/lib/castrum/first";
-/// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`.
+/// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters and `local.pem` on agents.
 pub const PKI_DIR: &str = "/var/lib/castrum/pki";
 /// The port of the agent's own API (mutual TLS).
 pub const AGENT_PORT: u16 = 7443;

@@ -42,6 +42,12 @@ pub fn role_dns(role: Role) -> String {
     format!("{role}.role.castrum.internal")
 }
 
+/// The issuer name (common name) of admin certificates. The cluster's CA key signs them under this separate name, which
+/// only the admin router trusts.
+pub fn admin_issuer(cluster: &ClusterId) -> String {
+    format!("castrum {cluster} admin CA")
+}
+
 /// Why something that should prove trust does not.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {

@@ -49,6 +49,7 @@ fn every_command_has_help() {
         "keys",
         "keys rotate",
         "keys reseal",
+        "admin-cert",
         "preflight",
         "recover",
         "backup",

@@ -4,10 +4,12 @@
 //! boot.json ──load──▶ Identity ──join::prepare──▶ node.key, request ──join::accept──▶ node.crt ──tls──▶ Tls
 //! ```
 
+mod anchors;
 pub mod anew;
 pub mod equip;
 pub mod join;
 mod logins;
+mod verifier;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +30,6 @@ use castrum_blueprints::trust::{Validity, signing_input};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -243,6 +244,15 @@ impl Identity {
 
     /// What the node shows and trusts in TLS; `None` as long as it has no certificate.
     pub fn tls(&self) -> Result<Option<Tls>, IdentityError> {
+        let Some(mut tls) = self.node_tls()? else { return Ok(None) };
+        // Components reject an agent's node certificate as a client certificate.
+        if let Some(local) = self.read_pki(anchors::LOCAL_FILE)? {
+            tls.components = self.tls_from(&local, &local)?.components;
+        }
+        Ok(Some(tls))
+    }
+
+    fn node_tls(&self) -> Result<Option<Tls>, IdentityError> {
         let Some(joined) = self.read_pki("node.crt")? else { return Ok(None) };
         let key_path = self.pki_dir().join("node.key");
         let key = fs::read(&key_path).map_err(|source| IdentityError::Read { path: key_path, source })?;
@@ -298,10 +308,7 @@ impl Identity {
             wider.add(former.clone()).map_err(IdentityError::Tls)?;
         }
         let (components, client) = (client(wider)?, client(self.roots()?)?);
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()?), provider())
-            .allow_unauthenticated()
-            .build()
-            .map_err(IdentityError::Verifier)?;
+        let verifier = Arc::new(verifier::CallerVerifier::new(self.roots()?)?);
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(IdentityError::Tls)?

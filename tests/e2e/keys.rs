@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::ended::certificates_last;
 use crate::recover::Lost;
-use crate::releases::{READER, python, start_writing, stop_writing};
+use crate::releases::{READER, lend_master_key, python, start_writing, stop_writing};
 use crate::world::{APPLY, Cut, World};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("agents", "agent", 1)];
@@ -17,11 +17,11 @@ const LOOK: Duration = Duration::from_mins(1);
 /// What reads the node's certificate when it starts.
 const READING: &str = "castrum-etcd castrum-prometheus castrum-router castrum-node-exporter";
 
-/// Asks the store with the certificate that the node had before: whether it is let in.
+/// Asks the store with the certificate that a master had before: whether it is let in.
 const WITH_THE_OLD: &str = r#"
 import ssl, sys, urllib.request
 context = ssl.create_default_context(cafile="/var/lib/castrum/pki/ca.crt")
-context.load_cert_chain("/run/old.crt", "/var/lib/castrum/pki/node.key")
+context.load_cert_chain("/run/old.pem")
 try:
     urllib.request.urlopen("https://%s:2379/health" % sys.argv[1], timeout=5, context=context).read()
     print("let in")
@@ -35,7 +35,7 @@ fn keys_are_rotated_under_writes_and_nodes_come_back_after_their_certificates_ha
     eprintln!("made in {:?}", world.apply_well().took);
     certificates_last(&world);
     let old = Lost::aside(&world);
-    world.on("agents-1", "sudo cp /var/lib/castrum/pki/node.crt /run/old.crt");
+    lend_master_key(&world, "/run/old.pem");
     let masters = start_writing(&world);
     let rotated = world.start(&["keys", "rotate", "--yes"]).wait(APPLY);
     assert_eq!(rotated.code, 0, "{}", rotated.tail());

@@ -4,6 +4,7 @@
 //! there at once, however many the test runner would begin; what a killed run left is removed by the next. Tests begin in the order of
 //! their names: a long one at the end would run alone.
 
+mod access;
 mod backup;
 mod canary;
 mod drain;
@@ -26,4 +27,5 @@ mod succession;
 mod team;
 mod trust;
 mod twice;
+mod user_data;
 mod world;

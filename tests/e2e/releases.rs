@@ -24,7 +24,7 @@ const HEALTH: i32 = 23;
 const WRITER: &str = r#"
 import base64, json, ssl, sys, time, urllib.request
 context = ssl.create_default_context(cafile="/var/lib/castrum/pki/ca.crt")
-context.load_cert_chain("/var/lib/castrum/pki/node.crt", "/var/lib/castrum/pki/node.key")
+context.load_cert_chain("/run/client.pem")
 encode = lambda text: base64.b64encode(text.encode()).decode()
 def put(host, number):
     body = json.dumps({"key": encode("test/%06d" % number), "value": encode(str(number))}).encode()
@@ -50,7 +50,7 @@ while True:
 pub(super) const READER: &str = r#"
 import base64, json, ssl, sys, urllib.request
 context = ssl.create_default_context(cafile="/var/lib/castrum/pki/ca.crt")
-context.load_cert_chain("/var/lib/castrum/pki/node.crt", "/var/lib/castrum/pki/node.key")
+context.load_cert_chain("/run/client.pem")
 encode = lambda text: base64.b64encode(text.encode()).decode()
 body = json.dumps({"key": encode("test/"), "range_end": encode("test0"), "count_only": True}).encode()
 request = urllib.request.Request("https://%s:2379/v3/kv/range" % sys.argv[1], data=body)
@@ -61,7 +61,7 @@ print(json.load(urllib.request.urlopen(request, timeout=5, context=context))["co
 const ALARM: &str = r#"
 import json, ssl, sys, urllib.request
 context = ssl.create_default_context(cafile="/var/lib/castrum/pki/ca.crt")
-context.load_cert_chain("/var/lib/castrum/pki/node.crt", "/var/lib/castrum/pki/node.key")
+context.load_cert_chain("/run/client.pem")
 body = json.dumps({"action": sys.argv[2], "memberID": 0, "alarm": "NOSPACE"}).encode()
 request = urllib.request.Request("https://%s:2379/v3/maintenance/alarm" % sys.argv[1], data=body)
 urllib.request.urlopen(request, timeout=5, context=context).read()
@@ -225,6 +225,7 @@ pub(super) fn start_writing(world: &World) -> Vec<String> {
     let heard = world.statuses();
     let masters: Vec<String> =
         heard.keys().filter(|node| node.starts_with("masters-")).map(|node| address(world, node)).collect();
+    lend_master_key(world, "/run/client.pem");
     world.on("agents-1", &format!("sudo tee /run/writer.py >/dev/null <<'END'\n{WRITER}\nEND"));
     let all = masters.join(" ");
     world.on("agents-1", &format!("sudo systemd-run --quiet --unit=writer python3 /run/writer.py {all}"));
@@ -239,7 +240,15 @@ pub(super) fn stop_writing(world: &World) -> (u64, u64) {
 }
 
 pub(super) fn python(world: &World, script: &str, arg: &str) -> String {
+    lend_master_key(world, "/run/client.pem");
     world.on("agents-1", &format!("sudo python3 - {arg} <<'END'\n{script}\nEND"))
+}
+
+/// Copies the current certificate and key of `masters-1` to `path` on `agents-1`, because etcd rejects an agent's own key.
+pub(super) fn lend_master_key(world: &World, path: &str) {
+    let pair = world.inside("masters-1", "cd /var/lib/castrum/pki && cat node.crt node.key");
+    let path = world.root("agents-1").join(path.trim_start_matches('/'));
+    castrum::project::write_whole(&path, pair.as_bytes(), 0o600).expect("written");
 }
 
 fn address(world: &World, node: &str) -> String {

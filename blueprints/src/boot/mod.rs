@@ -165,7 +165,8 @@ pub fn user_data(input: &UserData<'_>) -> String {
         "hostname": input.node,
         "preserve_hostname": false,
         "manage_etc_hosts": "localhost",
-        "locale": false,
+        // Skips the slow locale generation. The schema of cloud-init 22.4 (Debian 12) requires a string here.
+        "locale": "false",
         "ssh_genkeytypes": ["ed25519"],
         "ssh_pwauth": false,
         "users": [{
@@ -228,6 +229,7 @@ mod tests {
         });
         let yaml: serde_json::Value = serde_saphyr::from_str(&text).expect("user-data is YAML");
         assert_eq!(yaml["hostname"], "agents-1");
+        assert_eq!(yaml["locale"], "false", "cloud-init's schema rejects a boolean");
         assert_eq!(yaml["write_files"].as_array().map(Vec::len), Some(7));
         assert!(text.len() < USER_DATA_LIMIT, "{} bytes", text.len());
     }

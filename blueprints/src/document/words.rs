@@ -278,7 +278,7 @@ fn endpoint(text: &str) -> bool {
 }
 
 /// The seconds of a duration, up to a day.
-pub(crate) fn seconds(text: &str) -> Option<u32> {
+pub fn seconds(text: &str) -> Option<u32> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let factor = match unit {
         "s" => 1,

@@ -59,7 +59,7 @@ components:
     folders:
       - {path: /var/lib/castrum/etcd, mode: "0700"}
     ports:
-      - {number: 2379, protocol: tcp, from: cluster, purpose: clients of the quorum store}
+      - {number: 2379, protocol: tcp, from: masters, purpose: clients of the quorum store}
       - {number: 2380, protocol: tcp, from: masters, purpose: members of the quorum store}
     demands: {cpus: 0.2, memoryMiB: 256, diskMiB: 2048}
     settings:
@@ -457,7 +457,7 @@ components:
 
   router:
     category: networking
-    description: The way in for people and programs with a certificate of the cluster; serves the APIs and a status page.
+    description: The way in for masters and for people with an admin certificate; serves the APIs and a status page.
     roles: [master]
     requires: [docker, etcd]
     source:

@@ -9,7 +9,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 pub use backup::{Backup, BackupCommand, BackupList, BackupTake, BackupVerify, Restore};
-pub use keys::{Keys, KeysCommand, KeysReseal, KeysRotate};
+pub use keys::{AdminCert, Keys, KeysCommand, KeysReseal, KeysRotate};
 
 /// One blueprint becomes a running, verified cluster, on any infrastructure.
 #[derive(Debug, Parser)]
@@ -100,6 +100,8 @@ pub enum Command {
     Restore(Restore),
     /// List the keys of the cluster and who uses which; replace them, or seal them anew
     Keys(Keys),
+    /// Issue a short-lived client certificate for the admin router
+    AdminCert(AdminCert),
     /// Show how the cluster is
     Status(Status),
     /// Show what machines lack of what is asked for before anything is laid down on them

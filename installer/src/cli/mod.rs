@@ -1,5 +1,6 @@
 //! The command line: arguments, exit codes, and each command.
 
+mod admin_cert;
 mod args;
 mod author;
 mod availability;
@@ -101,6 +102,7 @@ fn run(cli: &Cli) -> Result<u8, Fault> {
         Command::Backup(args) => waiting(args.file(), backup::backup(args, global)),
         Command::Restore(args) => waiting(&args.blueprint.file, restore::restore(args, global)),
         Command::Keys(args) => waiting(args.file(), keys::keys(args, global)),
+        Command::AdminCert(args) => waiting(&args.blueprint.file, admin_cert::admin_cert(args, global)),
         Command::Status(args) => waiting(&args.blueprint.file, look::status(args, global)),
         Command::Get(args) => waiting(&args.blueprint.file, look::get(args, global)),
         Command::Preflight(args) => waiting(&args.blueprint.file, look::preflight(args, global)),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_blueprints::names::{ClusterId, Digest, NodeName, Role};
-use castrum_blueprints::trust::{INSTALLER_DNS, node_dns, role_dns};
+use castrum_blueprints::trust::{INSTALLER_DNS, admin_issuer, node_dns, role_dns};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType,
@@ -58,7 +58,7 @@ pub struct IssuedCertificate {
     pub not_after: u64,
 }
 
-/// The installer's own client certificate, for one day.
+/// A client certificate with its key: the installer's own, or a person's for the admin router.
 pub struct InstallerIdentity {
     /// The certificate.
     pub certificate: IssuedCertificate,
@@ -91,14 +91,34 @@ impl fmt::Debug for InstallerIdentity {
 impl Keyring {
     /// A client certificate for this run of the installer, with a key of its own.
     pub fn issue_installer(&self, now: u64, rng: &dyn SecureRandom) -> Result<InstallerIdentity, IssueError> {
+        let mut params = leaf_params("castrum installer");
+        params.subject_alt_names = vec![dns(INSTALLER_DNS)?];
+        self.issue_client(params, Term { now, life: INSTALLER_LIFE, issuer: IssuerName::Cluster }, rng)
+    }
+
+    /// Issues a client certificate for `user` that only the admin router accepts. It expires `ttl` seconds after `now`.
+    pub fn issue_admin(
+        &self,
+        user: &str,
+        ttl: u32,
+        now: u64,
+        rng: &dyn SecureRandom,
+    ) -> Result<InstallerIdentity, IssueError> {
+        self.issue_client(leaf_params(user), Term { now, life: ttl.into(), issuer: IssuerName::Admin }, rng)
+    }
+
+    fn issue_client(
+        &self,
+        mut params: CertificateParams,
+        term: Term,
+        rng: &dyn SecureRandom,
+    ) -> Result<InstallerIdentity, IssueError> {
         let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, rng)
             .map_err(|_| IssueError::Random)?;
         let key = Secret::from_slice(key.as_ref());
         let pair = p256(&key).map_err(IssueError::Sign)?;
-        let mut params = leaf_params("castrum installer");
-        params.subject_alt_names = vec![dns(INSTALLER_DNS)?];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = self.issue(params, &*pair, Term { now, life: INSTALLER_LIFE }, rng)?;
+        let certificate = self.issue(params, &*pair, term, rng)?;
         Ok(InstallerIdentity { certificate, key })
     }
 
@@ -121,9 +141,13 @@ impl Keyring {
         let addresses: BTreeSet<IpAddr> =
             identity.addresses.iter().copied().chain([IpAddr::V4(Ipv4Addr::LOCALHOST)]).collect();
         params.subject_alt_names.extend(addresses.into_iter().map(SanType::IpAddress));
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.issue(params, &key.0, Term { now, life: NODE_LIFE }, rng)
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        // Components admit every client certificate of the cluster's CA, so agents must not get one. Castrum's own API
+        // accepts their server certificate instead.
+        if identity.role == Role::Master {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        }
+        self.issue(params, &key.0, Term { now, life: NODE_LIFE, issuer: IssuerName::Cluster }, rng)
     }
 
     fn issue(
@@ -140,18 +164,37 @@ impl Keyring {
         let not_after = (term.now + term.life).min(self.contents.ca_not_after);
         let serial = date_and_number(&mut params, term.now, not_after, rng)?;
         let ca_key = p256(&self.contents.ca_key).map_err(IssueError::Authority)?;
-        let issuer = Issuer::from_ca_cert_der(&self.ca_der(), &*ca_key).map_err(IssueError::Authority)?;
+        let issuer = match term.issuer {
+            IssuerName::Cluster => {
+                Issuer::from_ca_cert_der(&self.ca_der(), &*ca_key).map_err(IssueError::Authority)?
+            }
+            IssuerName::Admin => {
+                let mut name = CertificateParams::default();
+                name.distinguished_name.push(DnType::CommonName, admin_issuer(&self.contents.cluster));
+                Issuer::new(name, &*ca_key)
+            }
+        };
         let certificate = params.signed_by(key, &issuer).map_err(IssueError::Sign)?;
         let der = certificate.der().to_vec();
         Ok(IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after })
     }
 }
 
-/// From when, and for how long.
+/// Start (Unix seconds), lifetime (seconds) and issuer of a certificate.
 #[derive(Clone, Copy)]
 struct Term {
     now: u64,
     life: u64,
+    issuer: IssuerName,
+}
+
+/// The name under which the CA's key signs a certificate.
+#[derive(Clone, Copy)]
+enum IssuerName {
+    /// The subject of the CA certificate, which all nodes and components trust.
+    Cluster,
+    /// See [`admin_issuer`].
+    Admin,
 }
 
 /// The public key of a certificate signing request whose signature was checked; all else in the request is dropped.

@@ -135,6 +135,11 @@ impl Relay {
         self.state().manifests.spent(unnamed_for)
     }
 
+    /// The nodes that restore from this blob, or `None` if the blob is not a known snapshot.
+    pub(crate) fn snapshot_readers(&self, digest: &Digest) -> Option<Vec<NodeName>> {
+        self.state().manifests.snapshot_readers(digest)
+    }
+
     /// Asks for somebody to be admitted, and waits up to `hold` for the decision.
     pub(crate) async fn join(
         &self,

@@ -136,6 +136,12 @@ fn blob(ctx: &Context, caller: &Caller, digest: &str) -> Answered {
     let digest: Digest = named(digest)?;
     let for_anybody = ctx.agents().contains(&digest);
     need(caller, for_anybody || caller.is_member(), "a node of this cluster")?;
+    // A snapshot holds a store's data in the clear.
+    if let Some(readers) = ctx.relay.as_ref().and_then(|relay| relay.snapshot_readers(&digest)) {
+        let privileged = caller.is_installer() || caller.has_role(Role::Master);
+        let allowed = privileged || readers.iter().any(|node| caller.is_node(node));
+        need(caller, allowed, "a master or a node that restores this snapshot")?;
+    }
     let busy =
         |_| Refused::new(StatusCode::SERVICE_UNAVAILABLE, "giving as many blobs as can be given at a time");
     let turns = if caller.is_member() { &ctx.blobs } else { &ctx.strangers_blobs };

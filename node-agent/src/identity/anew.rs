@@ -18,7 +18,7 @@ use castrum_blueprints::manifest::SignedManifest;
 use zeroize::Zeroizing;
 
 use super::join::check;
-use super::{ANEW_FILE, Identity, IdentityError, ManifestError};
+use super::{ANEW_FILE, Identity, IdentityError, ManifestError, anchors};
 use crate::act::files::{FileError, read_if_there, remove, write_whole};
 use crate::ledger::{Book, LedgerError, Refusal};
 use crate::paths::Paths;
@@ -126,7 +126,7 @@ fn trust(paths: &Paths, new: &Identity) -> Result<(), AnewError> {
     let before = String::from_utf8_lossy(&before);
     let mut trusted = new.trusted.clone();
     trusted.sort_by_key(|pem| before.find(pem.trim()).unwrap_or(usize::MAX));
-    Ok(write_whole(&path, trusted.concat().as_bytes(), 0o644)?)
+    Ok(anchors::write(&paths.pki(), new, &trusted)?)
 }
 
 fn relay(paths: &Paths, signed: &SignedManifest) -> Result<(), AnewError> {

@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::join::check;
 use super::logins::let_in;
-use super::{ANEW_FILE, Identity, IdentityError};
+use super::{ANEW_FILE, Identity, IdentityError, anchors};
 use crate::act::files::{FileError, read_if_there, remove, write_whole};
 use crate::paths::Paths;
 
@@ -54,7 +54,7 @@ pub fn equip(root: &Path, credentials: &Credentials) -> Result<(), EquipError> {
         }
         write_whole(&paths.pki().join("node.crt"), certificate.as_bytes(), 0o644)?;
     }
-    write_whole(&paths.pki().join("ca.crt"), next.trusted.concat().as_bytes(), 0o644)?;
+    anchors::write(&paths.pki(), &next, &next.trusted)?;
     write_whole(&paths.boot(), told.to_text().as_bytes(), 0o600)?;
     let_in(&paths, &told.cluster, &credentials.logins)?;
     if credentials.certificate.is_some() && held.anew {

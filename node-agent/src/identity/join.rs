@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castrum_blueprints::manifest::Peer;
+use castrum_blueprints::names::Role;
 use castrum_blueprints::trust::{JoinRequest, JoinStatement, JoinToken, Nonce, host_key, node_dns, role_dns};
 use castrum_blueprints::wire::{HOLD_SECONDS, JoinAnswer};
 use hyper::Method;
@@ -25,7 +26,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tracing::{error, info, warn};
 use zeroize::Zeroizing;
 
-use super::{Identity, IdentityError, Tls};
+use super::{Identity, IdentityError, Tls, anchors};
 use crate::api::masters::Masters;
 use crate::api::pace::Backoff;
 use crate::http::{HttpError, Link, within};
@@ -43,7 +44,7 @@ const CERTIFICATE_CAP: u64 = 64 * 1024;
 pub fn prepare(identity: &Identity) -> Result<JoinRequest, IdentityError> {
     let dir = identity.pki_dir();
     fs::create_dir_all(&dir).map_err(|source| IdentityError::Write { path: dir.clone(), source })?;
-    write_whole(&dir.join("ca.crt"), identity.trusted.concat().as_bytes(), 0o644)?;
+    anchors::write(&dir, identity, &identity.trusted)?;
     let key = made_once(&dir.join("node.key"), || {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IdentityError::Key)?;
         Ok(Zeroizing::new(key.serialize_pem().into_bytes()))
@@ -198,7 +199,8 @@ pub(super) fn check(identity: &Identity, pem: &str) -> Result<(), IdentityError>
     let anchors = identity.authorities.iter().map(|ca| webpki::anchor_from_trusted_cert(ca));
     let anchors: Vec<_> = anchors.collect::<Result<_, _>>().map_err(|source| wrong("its CA", source))?;
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
-    for usage in [webpki::KeyUsage::client_auth(), webpki::KeyUsage::server_auth()] {
+    let client = (identity.role == Role::Master).then(webpki::KeyUsage::client_auth);
+    for usage in client.into_iter().chain([webpki::KeyUsage::server_auth()]) {
         certificate
             .verify_for_usage(algorithms, &anchors, &[], UnixTime::now(), usage, None, None)
             .map_err(|source| wrong(&own, source))?;
@@ -222,7 +224,7 @@ fn forget_token(identity: &Identity) -> Result<(), IdentityError> {
 }
 
 /// The content of `path`, which is made at most once, also when two processes want it at a time.
-fn made_once(
+pub(super) fn made_once(
     path: &Path,
     make: impl FnOnce() -> Result<Zeroizing<Vec<u8>>, IdentityError>,
 ) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
@@ -240,7 +242,7 @@ fn made_once(
 }
 
 /// Writes `path` whole or not at all.
-fn write_whole(path: &Path, content: &[u8], mode: u32) -> Result<(), IdentityError> {
+pub(super) fn write_whole(path: &Path, content: &[u8], mode: u32) -> Result<(), IdentityError> {
     let temp = write_temp(path, content, mode)?;
     let renamed = fs::rename(&temp, path).and_then(|()| match path.parent() {
         Some(dir) => File::open(dir)?.sync_all(),

@@ -174,3 +174,19 @@ async fn an_agent_that_was_admitted_anew_and_its_components_come_to_show_the_sam
     let node = agent(&own, &root).await;
     assert!(heard(&own, &own, &node).await && !heard(&lost, &own, &node).await);
 }
+
+#[test]
+fn an_agents_health_check_certificate_stays_trusted_across_key_rotation() {
+    let (old, new) = (World::new(1), World::new(1));
+    let (identity, _) = old.enrolled("agents-7", Role::Agent, 7);
+    let (root, pki) = (&identity.root, identity.pki_dir());
+    let read = |name: &str| fs::read_to_string(pki.join(name)).unwrap();
+    equip(root, &credentials(None, &[&old, &new])).unwrap();
+    let local = read("local.pem");
+    assert_eq!(fs::metadata(pki.join("local.pem")).unwrap().mode() & 0o777, 0o600);
+    let reissued = new.certify(&key_of(root), "agents-7", Role::Agent, old.address(7));
+    equip(root, &credentials(Some(reissued), &[&new])).unwrap();
+    let (certificate, _) = local.split_once("-----BEGIN PRIVATE").unwrap();
+    assert_eq!(read("ca.crt"), [new.ca_pem(), certificate].concat());
+    assert_eq!(read("local.pem"), local);
+}

@@ -140,6 +140,39 @@ async fn a_fact_is_for_its_roles_only() {
 }
 
 #[tokio::test]
+async fn an_agent_cannot_download_another_nodes_snapshot() {
+    let world = World::new(1);
+    let master = world.master(1).await;
+    let snapshot = castrum_blueprints::manifest::Blob { digest: Digest::of(b"data"), size: 4 };
+    master.ctx.depot.put(&snapshot.digest, &mut b"data".as_slice()).unwrap();
+    let download = async |node: &str, role| {
+        let client = world.client(&[node_dns(&node.parse().unwrap()), role_dns(role)]);
+        world.get(&client, &master, &format!("/v1/blob/{}", snapshot.digest)).await.0
+    };
+    assert!(world.publish(&master, &[world.restoring("agents-7", 1, &snapshot)]).await.is_empty());
+    assert_eq!(download("masters-2", Role::Master).await, 200);
+    assert_eq!(download("agents-7", Role::Agent).await, 200);
+    assert_eq!(download("agents-8", Role::Agent).await, 403);
+    assert!(world.publish(&master, &[world.manifest("agents-7", 2, None)]).await.is_empty());
+    assert_eq!(download("agents-8", Role::Agent).await, 403, "the restore has ended");
+}
+
+#[tokio::test]
+async fn the_api_rejects_expired_foreign_and_self_signed_agent_certificates() {
+    let (world, other) = (World::new(1), World::new(1));
+    let master = world.master(1).await;
+    let names = [node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)];
+    let key = rcgen::KeyPair::generate().unwrap();
+    let expired = world.certify_until(&key, "agents-7", Role::Agent, (2020, 2021));
+    let self_signed = rcgen::CertificateParams::new(names.to_vec()).unwrap().self_signed(&key).unwrap().pem();
+    for pair in [(expired, key.serialize_pem()), (self_signed, key.serialize_pem()), other.pem(&names)] {
+        let answer = crate::anew::answers(&world.client_showing(&pair), &master).await;
+        assert!(answer.is_err(), "{answer:?} for {}", pair.0);
+    }
+    assert_eq!(crate::anew::answers(&world.client(&names), &master).await.unwrap(), 403);
+}
+
+#[tokio::test]
 async fn a_certificate_of_another_cluster_does_not_get_in() {
     let world = World::new(1);
     let master = world.master(1).await;

@@ -177,8 +177,14 @@ impl World {
     fn sign(&self, key: &impl PublicKeyData, names: &[String], address: Option<IpAddr>) -> String {
         let mut params = CertificateParams::new(names.to_vec()).unwrap();
         params.subject_alt_names.extend(address.map(SanType::IpAddress));
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        // The same usages as the keyring issues.
+        let has = |role| names.contains(&role_dns(role));
+        if names != [INSTALLER_DNS] {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        if !has(Role::Agent) && !has(Role::PublicAgent) {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        }
         params.signed_by(key, &self.ca).unwrap().pem()
     }
 

@@ -212,7 +212,7 @@ fn machine(number: u32, key: &str) -> Wanted {
         attached: Attachments::default(),
     };
     let told = format!(
-        "#cloud-config\nlocale: false\nssh_genkeytypes: [ed25519]\nusers:\n- name: {USER}\n  shell: /bin/bash\n  \
+        "#cloud-config\nlocale: 'false'\nssh_genkeytypes: [ed25519]\nusers:\n- name: {USER}\n  shell: /bin/bash\n  \
          sudo: 'ALL=(ALL) NOPASSWD:ALL'\n  ssh_authorized_keys: ['{key}']\n"
     );
     let spec = ResourceSpec::Machine(Box::new(spec));

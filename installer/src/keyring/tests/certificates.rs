@@ -98,6 +98,31 @@ fn a_node_certificate_says_who_the_node_is_and_nothing_else() {
 }
 
 #[test]
+fn agent_certificates_are_not_valid_as_clients_or_for_a_master_name() {
+    let keyring = keyring();
+    for role in [Role::Agent, Role::PublicAgent] {
+        let key = NodeKey::from_der(&Applicant::new().csr()).expect("a key");
+        let identity = NodeIdentity { role, ..identity("agents-1") };
+        let issued = keyring.issue_leaf(&key, &identity, NOW, &rng()).expect("a certificate");
+        let check = |subject, usage| check(&keyring, &issued.der, subject, usage, NOW);
+        assert_eq!(check("agents-1", KeyUsage::server_auth()), Ok(()));
+        assert!(check("agents-1", KeyUsage::client_auth()).is_err(), "{role}");
+        for master in ["masters-1.node.castrum.internal", "master.role.castrum.internal"] {
+            assert!(check(master, KeyUsage::server_auth()).is_err(), "{role} as {master}");
+        }
+    }
+}
+
+#[test]
+fn admin_certificates_do_not_chain_to_the_cluster_ca() {
+    let keyring = keyring();
+    let issued = keyring.issue_admin(INSTALLER_DNS, 600, NOW, &rng()).expect("an identity").certificate;
+    assert_eq!(issued.not_after, NOW + 600);
+    let checked = check_chain(&keyring, &issued.der, &[], KeyUsage::client_auth(), NOW);
+    assert_eq!(checked, Err(webpki::Error::UnknownIssuer));
+}
+
+#[test]
 fn what_a_request_asks_for_is_ignored() {
     let keyring = keyring();
     let mut greedy = CertificateParams::default();

@@ -100,6 +100,13 @@ impl Manifests {
             .collect()
     }
 
+    /// The nodes that restore from this blob, or `None` if the blob is not a known snapshot.
+    pub(super) fn snapshot_readers(&self, digest: &Digest) -> Option<Vec<NodeName>> {
+        let readers = self.held.iter().filter(|(_, held)| held.snapshots.contains(digest));
+        let readers: Vec<NodeName> = readers.map(|(node, _)| node.clone()).collect();
+        (!readers.is_empty() || self.spent.contains_key(digest)).then_some(readers)
+    }
+
     pub(super) fn read(&self, node: &NodeName) -> io::Result<SignedManifest> {
         Ok(serde_json::from_slice(&fs::read(self.path(node))?)?)
     }

@@ -265,7 +265,7 @@ pub fn wanted_machine(node: u32) -> Wanted {
         attached: Attachments::default(),
     };
     let told = format!(
-        "#cloud-config\nlocale: false\nssh_genkeytypes: [ed25519]\nmanage_etc_hosts: localhost\n\
+        "#cloud-config\nlocale: 'false'\nssh_genkeytypes: [ed25519]\nmanage_etc_hosts: localhost\n\
          write_files:\n- {{path: /root/told, content: \"boot data of {name}\\n\"}}\n\
          runcmd:\n- [sh, -c, \"echo ran > /root/ran\"]\n"
     );
