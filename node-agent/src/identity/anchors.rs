@@ -40,6 +40,15 @@ pub(super) fn write(pki: &Path, identity: &Identity, authorities: &[String]) -> 
     write_whole(&pki.join("ca.crt"), trusted.as_bytes(), 0o644)
 }
 
+/// Like [`write`], for a node whose components keep their certificate: CAs that `ca.crt` already contains keep their order.
+/// The issuer of `node.crt` must stay first, because some servers (Caddy 2.6) read only the first certificate of the file.
+pub(super) fn write_keeping_order(pki: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    let before = std::fs::read_to_string(pki.join("ca.crt")).unwrap_or_default();
+    let mut authorities = identity.trusted.clone();
+    authorities.sort_by_key(|pem| before.find(pem.trim()).unwrap_or(usize::MAX));
+    write(pki, identity, &authorities)
+}
+
 fn local_pair(identity: &Identity) -> Result<Zeroizing<Vec<u8>>, rcgen::Error> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();

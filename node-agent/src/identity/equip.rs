@@ -53,8 +53,10 @@ pub fn equip(root: &Path, credentials: &Credentials) -> Result<(), EquipError> {
             write_whole(&paths.pki().join("node.key"), &held.key, 0o600)?;
         }
         write_whole(&paths.pki().join("node.crt"), certificate.as_bytes(), 0o644)?;
+        anchors::write(&paths.pki(), &next, &next.trusted)?;
+    } else {
+        anchors::write_keeping_order(&paths.pki(), &next)?;
     }
-    anchors::write(&paths.pki(), &next, &next.trusted)?;
     write_whole(&paths.boot(), told.to_text().as_bytes(), 0o600)?;
     let_in(&paths, &told.cluster, &credentials.logins)?;
     if credentials.certificate.is_some() && held.anew {

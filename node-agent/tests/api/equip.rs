@@ -190,3 +190,17 @@ fn an_agents_health_check_certificate_stays_trusted_across_key_rotation() {
     assert_eq!(read("ca.crt"), [new.ca_pem(), certificate].concat());
     assert_eq!(read("local.pem"), local);
 }
+
+#[test]
+fn a_rotation_after_recovery_keeps_the_issuer_of_the_node_certificate_first() {
+    let (lost, recovered, next) = (World::new(1), World::new(1), World::new(1));
+    let (identity, _) = lost.enrolled(NAME, Role::Master, 1);
+    let trusted = identity.pki_dir().join("ca.crt");
+    fs::write(&trusted, lost.ca_pem()).unwrap();
+    crate::anew::admit_anew(&lost, &recovered, &identity.root);
+    let former = vec![lost.ca_pem().to_owned()];
+    equip(&identity.root, &Credentials { former, ..credentials(None, &[&recovered, &next]) }.sealed())
+        .unwrap();
+    let expected = [lost.ca_pem(), recovered.ca_pem(), next.ca_pem()].concat();
+    assert_eq!(fs::read_to_string(trusted).unwrap(), expected);
+}
