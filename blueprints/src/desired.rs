@@ -20,7 +20,7 @@ use crate::names::{
     Timestamp,
 };
 use crate::observed::Observed;
-use crate::preflight::{Demands, Preflight};
+use crate::preflight::{Conflict, Demands, Preflight, Subject};
 use crate::render::{RenderError, Renderer};
 use crate::resource::{Abilities, ResourceSpec};
 use crate::stack::{Reach, ServicePort, Stack};
@@ -370,6 +370,26 @@ pub fn listening_ports(
         listening.extend(paths.map(|path| (path, ports.clone())));
     }
     listening
+}
+
+/// The software that must not be on each machine of a site, by resource path. Empty if the blueprint ignores conflicts.
+pub fn conflicting_software(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    lock: &Lock,
+    site: &SiteName,
+) -> BTreeMap<ResourcePath, Vec<Conflict>> {
+    let mut conflicts = BTreeMap::new();
+    if blueprint.preflight.ignored.contains(&Subject::Conflicts) {
+        return conflicts;
+    }
+    for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
+        let demands = Demands::of(group.role, (blueprint, stack), lock);
+        for (number, _) in lent::numbered(&lock.sites, (name, group)) {
+            conflicts.insert(machine_path(site, &NodeName::of(name, number)), demands.conflicts.clone());
+        }
+    }
+    conflicts
 }
 
 fn desired_node((name, group): (&GroupName, &Group), node: &NodeName, ability: &Abilities) -> DesiredNode {

@@ -500,6 +500,9 @@ pub struct FactManifest {
     pub roles: BTreeSet<Role>,
 }
 
+/// The longest pause between two runs of a failing check, in seconds, whatever its interval.
+pub const FAILING_CHECK_SECONDS: u32 = 30;
+
 /// A check as a node runs it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Check {

@@ -11,6 +11,7 @@
 //! that looks at all of them is compared with theirs by [`clocks`].
 
 mod clock;
+mod conflicts;
 mod demands;
 mod judge;
 #[cfg(test)]
@@ -25,6 +26,7 @@ pub use crate::document::Severity;
 use crate::names::{Digest, NodeName, Timestamp};
 
 pub use clock::clocks;
+pub use conflicts::{CONFLICTS_SCRIPT, Conflict, Sign};
 pub use demands::{ComponentDemands, Demands, KernelDemand, Lookup, Served};
 pub use judge::judge;
 
@@ -52,11 +54,13 @@ pub enum Subject {
     Mtu,
     /// Whether the clocks of nodes agree.
     Clock,
+    /// Existing software that a component would break or take over.
+    Conflicts,
 }
 
 impl Subject {
     /// All of them.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Cpus,
         Self::Memory,
         Self::Disk,
@@ -67,6 +71,7 @@ impl Subject {
         Self::Reach,
         Self::Mtu,
         Self::Clock,
+        Self::Conflicts,
     ];
 
     /// The word for it.
@@ -82,6 +87,7 @@ impl Subject {
             Self::Reach => "reach",
             Self::Mtu => "mtu",
             Self::Clock => "clock",
+            Self::Conflicts => "conflicts",
         }
     }
 }
@@ -186,6 +192,8 @@ pub struct Measures {
     pub names: BTreeMap<Lookup, Result<String, String>>,
     /// Who holds each port that cannot be listened on, or `None` for one that can.
     pub ports: BTreeMap<Port, Option<String>>,
+    /// The output of [`CONFLICTS_SCRIPT`].
+    pub conflicts: Option<String>,
     /// What is between this node and others that were up.
     pub peers: BTreeMap<NodeName, PeerSeen>,
 }

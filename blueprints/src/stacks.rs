@@ -13,6 +13,7 @@ const SWARM: &[(&str, &str)] = folder!("swarm":
     "stack.yaml",
     "containerd/config.toml.hbs",
     "containerd/unit.service.hbs",
+    "docker/check.sh.hbs",
     "docker/daemon.json.hbs",
     "docker/unit.service.hbs",
     "edge/Caddyfile.hbs",

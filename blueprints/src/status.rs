@@ -116,6 +116,9 @@ pub struct FellBack {
     pub failed: Option<ComponentName>,
     /// What was not well, in a line.
     pub why: String,
+    /// The last journal lines of the failed component's unit, if it crashed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub log: Vec<String>,
     /// When, by the node's clock.
     pub at: Timestamp,
 }
@@ -145,6 +148,12 @@ pub struct ComponentStatus {
     pub checks: BTreeMap<String, CheckResult>,
     /// How often its unit was restarted by the service manager.
     pub restarts: u32,
+    /// Whether its unit keeps crashing soon after each start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub crash_loop: bool,
+    /// The last journal lines of its unit, from a crash until the component is healthy again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub log: Vec<String>,
     /// The restore that was last laid down on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<String>,

@@ -210,3 +210,22 @@ fn agents_that_had_begun_to_leave_and_are_declared_again_take_workload() {
     place.run(&["apply", "--yes"], 0);
     place.run(&["plan", "--detailed-exitcode"], 0);
 }
+
+#[test]
+fn a_unit_that_never_starts_fails_apply_early_and_every_view_shows_its_log() {
+    let place = Place(tempfile::tempdir().expect("a folder"));
+    let broken = SMALL.replace("newestImage: image-1", "components: { docker: { failingStarts: 1000 } }");
+    place.declare(&format!("{broken}limits: {{ settle: 1h }}\n"));
+    let log = "\n  | simulated: the unit did not start\n";
+    let (stdout, stderr) = place.run(&["apply", "--yes"], 22);
+    let output = stdout + &stderr;
+    assert!(output.contains("docker keeps crashing") && output.contains(log), "{output}");
+    for command in [&["status"][..], &["status", "--node", "agents-2"], &["explain", "wait", "docker"]] {
+        let output = String::from_utf8(castrum(place.0.path(), command).stdout).expect("text");
+        assert_eq!(output.matches(log).count(), 1, "{command:?}: {output}");
+    }
+    let status = castrum(place.0.path(), &["status", "--node", "agents-2", "-o", "json"]);
+    let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
+    let simulated_time = |field: &str| status["status"][field].as_u64().expect("a time");
+    assert!(simulated_time("at") - simulated_time("started_at") < 300_000, "{status:#}");
+}

@@ -10,7 +10,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use castrum_blueprints::manifest::Check;
+use castrum_blueprints::manifest::{Check, FAILING_CHECK_SECONDS};
 use castrum_blueprints::names::{ComponentName, Timestamp};
 use castrum_blueprints::status::{CheckResult, Verdict};
 use rustls::ClientConfig;
@@ -203,7 +203,8 @@ impl Pace {
             self.next = QUICK;
             return self.every;
         }
-        let most = if self.held_once { self.every } else { EAGER.min(self.every) };
+        let most = if self.held_once { Duration::from_secs(FAILING_CHECK_SECONDS.into()) } else { EAGER };
+        let most = most.min(self.every);
         let pause = self.next.min(most);
         self.next = self.next.saturating_mul(2).min(most);
         pause
@@ -274,6 +275,13 @@ mod tests {
             let pause = jittered(Duration::from_secs(10));
             assert!((Duration::from_secs(9)..=Duration::from_secs(11)).contains(&pause), "{pause:?}");
         }
+    }
+
+    #[test]
+    fn a_failing_check_is_retried_sooner_than_its_long_interval() {
+        let mut pace = Pace::new(Duration::from_mins(5));
+        assert_eq!(pace.after(true), Duration::from_mins(5));
+        assert_eq!((0..20).map(|_| pace.after(false)).max(), Some(Duration::from_secs(30)));
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@
 
 mod beside;
 mod collect;
+mod crashes;
 mod due;
 mod peers;
 mod record;
@@ -45,6 +46,7 @@ use crate::succession::trial::Succession;
 use workload::Workload;
 
 use beside::exclude;
+use crashes::Crashes;
 pub use peers::Peers;
 pub use say::{Speaker, first_status};
 use successor::Successor;
@@ -74,6 +76,7 @@ pub struct Converger {
     book: Book,
     offers: Offers,
     checks: Checks,
+    crashes: Crashes,
     workload: Workload,
     speaker: Speaker,
     accepted: watch::Sender<Option<Arc<Manifest>>>,
@@ -112,6 +115,7 @@ impl Converger {
             book,
             offers: Offers::default(),
             checks,
+            crashes: Crashes::default(),
             workload,
             speaker,
             accepted,
@@ -160,6 +164,7 @@ impl Converger {
                     }
                 }
                 found = self.checks.found() => self.checks.note(found),
+                () = self.crashes.log_arrived(), if self.crashes.is_reading() => {}
                 counted = self.workload.counted() => self.workload.note(counted),
                 () = tokio::time::sleep_until(wake.into()) => {}
             }
@@ -248,6 +253,8 @@ impl Converger {
         if self.falls_back((&facts, &decision), now)? {
             return Ok(());
         }
+        let stable_at = self.crashes.observe(manifest, &facts, &decision, &self.actor.systemd);
+        self.wake_at = self.wake_at.into_iter().chain(stable_at).min();
         // What the node may have to go back to is kept.
         let kept = |action: &&Action| self.probation.is_some() && matches!(action, Action::Collect { .. });
         let due: Vec<&Action> = decision.actions.iter().filter(|action| !kept(action)).collect();
@@ -260,7 +267,12 @@ impl Converger {
         if self.still_blind(&facts, now) {
             return Ok(());
         }
-        self.speaker.say(manifest, &facts, &decision, (&self.book, &self.actor.systemd, &self.checks));
+        self.speaker.say(
+            manifest,
+            &facts,
+            &decision,
+            (&self.book, &self.actor.systemd, &self.checks, &self.crashes),
+        );
         self.checks.save_history();
         Ok(())
     }
@@ -292,9 +304,12 @@ impl Converger {
                 self.probation = None;
                 Ok(false)
             }
+            // The rollback records the journal. The end of the read starts the next round.
+            Standing::Failed(_) if self.crashes.is_reading() => Ok(false),
             Standing::Failed(ill) => {
                 tracing::error!(generation = next.generation, why = ill.why, "went back to what ran before");
-                self.book.fall_back(ill, wall_clock())?;
+                let log = ill.component.as_ref().map(|name| self.crashes.log(name)).unwrap_or_default();
+                self.book.fall_back(ill, log, wall_clock())?;
                 self.probation = None;
                 self.attempts.clear();
                 self.adopt();

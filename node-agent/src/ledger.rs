@@ -251,10 +251,10 @@ impl Book {
     }
 
     /// What is on probation is not good: from now on the one before it is what the node converges to.
-    pub fn fall_back(&mut self, ill: Ill, at: Timestamp) -> Result<(), LedgerError> {
+    pub fn fall_back(&mut self, ill: Ill, log: Vec<String>, at: Timestamp) -> Result<(), LedgerError> {
         let Some((before, next)) = self.probation() else { return Ok(()) };
         let (components, Ill { component: failed, why }) = (changed(&before, &next), ill);
-        let fell_back = FellBack { generation: next.generation, components, failed, why, at };
+        let fell_back = FellBack { generation: next.generation, components, failed, why, log, at };
         self.update(|ledger| ledger.fell_back = Some(fell_back))
     }
 

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use castrum_blueprints::blueprint::Port;
-use castrum_blueprints::preflight::{Demands, DiskSeen, Lookup, Measures};
+use castrum_blueprints::preflight::{CONFLICTS_SCRIPT, Conflict, Demands, DiskSeen, Lookup, Measures};
 use rustix::fs::statvfs;
 
 use crate::paths::Paths;
@@ -41,9 +41,11 @@ pub fn measure(
         kernel: kernel::look(paths, &demands.kernel),
         names: demands.names.iter().map(|lookup| (*lookup, resolve(*lookup, address))).collect(),
         ports: BTreeMap::new(),
+        conflicts: None,
         peers: BTreeMap::new(),
     };
     if bare {
+        measures.conflicts = find_conflicts(&demands.conflicts);
         let disk = |folder: &String| Some((folder.clone(), disk(&paths.at(folder))?));
         measures.disks = demands.disk_mib.keys().filter_map(disk).collect();
         let ports = demands.ports.iter().map(|served| served.port);
@@ -52,6 +54,14 @@ pub fn measure(
         measures.ports.extend(own.into_iter().map(|port| (port, None)));
     }
     measures
+}
+
+/// Runs [`CONFLICTS_SCRIPT`] and returns its output; `None` if the script fails.
+fn find_conflicts(conflicts: &[Conflict]) -> Option<String> {
+    let signs = conflicts.iter().flat_map(|conflict| &conflict.signs).map(ToString::to_string);
+    let script = format!("{CONFLICTS_SCRIPT}find_conflicts \"$@\"");
+    let output = Command::new("sh").args(["-c", &script, "sh"]).args(signs).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// What the machine has, or what its group of processes may use of it.
@@ -106,6 +116,8 @@ fn quiet_port(offset: u16) -> u16 {
 
 #[cfg(test)]
 mod tests {
+    use castrum_blueprints::preflight::Sign;
+
     use super::*;
 
     #[test]
@@ -126,6 +138,19 @@ mod tests {
         assert_eq!(seen("filesystem:proc"), 1);
         assert_eq!(seen("filesystem:nothing-of-the-kind"), 0);
         assert!(seen("sysctl:kernel.pid_max>=1") > 1);
+    }
+
+    #[test]
+    fn a_bound_socket_is_a_conflict_and_a_stale_socket_file_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name).display().to_string();
+        let _listener = std::os::unix::net::UnixListener::bind(path("bound")).unwrap();
+        std::os::unix::fs::symlink(path("bound"), path("link")).unwrap();
+        fs::write(path("stale"), "").unwrap();
+        let signs = ["bound", "link", "stale"].map(|name| Sign::Socket(path(name))).into();
+        let conflict = Conflict { software: "a daemon".to_owned(), signs, remedy: String::new() };
+        let expected = format!("conflict socket:{}\nconflict socket:{}\n", path("bound"), path("link"));
+        assert_eq!(find_conflicts(&[conflict]), Some(expected));
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod fallback;
 mod faults;
 mod frozen;
 mod full;
+mod health;
 mod keys;
 mod killed;
 mod leaving;

@@ -5,6 +5,7 @@ mod availability;
 mod batches;
 mod boot;
 mod charters;
+mod crash_loops;
 mod docs;
 mod drain;
 mod engine;

@@ -372,7 +372,17 @@ static PREFLIGHT: Record = Record {
     fields: &[Field {
         key: "ignore",
         shape: Shape::List(&Shape::Choice(&[
-            "cpus", "memory", "disk", "inodes", "kernel", "names", "ports", "reach", "mtu", "clock",
+            "cpus",
+            "memory",
+            "disk",
+            "inodes",
+            "kernel",
+            "names",
+            "ports",
+            "reach",
+            "mtu",
+            "clock",
+            "conflicts",
         ])),
         need: Need::Default("[]"),
         about: "What a machine may lack all the same. It is shown as a warning then, and what comes of it is yours.",

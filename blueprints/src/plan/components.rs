@@ -12,6 +12,7 @@ use super::availability;
 use super::changes::{AgentChange, Prospect, Prospects, is_late, take_back, turns};
 use super::charters;
 use super::contents::{Content, Own, RenderCache};
+use super::crash_loops;
 use super::depot::Depot;
 use super::draft::{Draft, Wait};
 use super::hope::{self, Hope};
@@ -26,6 +27,7 @@ use crate::node::GivenUp;
 use crate::observed::Heard;
 use crate::planted;
 use crate::render::{ClusterContext, NodeContext, RenderError, Rendered, Renderer};
+use crate::stack::UNIT_CHECK;
 use crate::status::{CheckResult, ComponentStatus, FellBack, Phase, Verdict};
 use publish::publish;
 pub(super) use publish::{is_withheld, next_generation, step_id};
@@ -334,8 +336,13 @@ pub(super) fn how(renderer: &Renderer, heard: &Heard) -> String {
 }
 
 fn describe(renderer: &Renderer, name: &ComponentName, status: &ComponentStatus) -> String {
+    if status.crash_loop {
+        return format!("{name} keeps crashing");
+    }
     let ill = |(check, result): &(&String, &CheckResult)| {
-        result.verdict != Verdict::Ok && renderer.is_of_health(name, check)
+        // The unit check only says that the unit is down. The note says why, for example that a script failed.
+        let is_explained = *check == UNIT_CHECK && status.note.is_some();
+        result.verdict != Verdict::Ok && renderer.is_of_health(name, check) && !is_explained
     };
     let failing = status.checks.iter().find(ill);
     match (failing, &status.note) {
@@ -391,7 +398,10 @@ fn await_health(draft: &mut Draft<'_>, held: &Held<'_>, (open, went_back): (&[&C
             since,
             node: Some(held.name.clone()),
         };
-        if draft.overdue(since, hope::settle_seconds(draft.desired, held.heard)) {
+        let crashing = crash_loops::since(draft, held.standing, name);
+        if crashing.is_some_and(|since| draft.overdue(since, crash_loops::GRACE_SECONDS))
+            || draft.overdue(since, hope::settle_seconds(draft.desired, held.heard))
+        {
             let reason = format!("{} has not become healthy: {}", wait.subject, wait.last_seen);
             draft.debt(wait.subject.clone(), reason, since, Area::Platform);
             draft.blocked_by_debt(wait);

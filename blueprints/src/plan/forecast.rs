@@ -271,6 +271,8 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
         note: None,
         checks: component.checks.iter().map(|check| (check.name.clone(), ok())).collect(),
         restarts: 0,
+        crash_loop: false,
+        log: Vec::new(),
         restored: component.restore.as_ref().map(|restore| restore.id.clone()),
         seated: manifest.orders.get(&component.name).map(|order| order.serial),
         founding: component.membership.as_ref().map_or(0, |membership| membership.founding),

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::charters;
 use super::components::{fell_back, given_up, is_withheld};
+use super::crash_loops;
 use super::draft::Draft;
 use super::nodes::{Standing, Standings};
 use super::restores;
@@ -200,7 +201,9 @@ fn is_overdue(draft: &Draft<'_>, standing: &Standing<'_>, name: &ComponentName) 
         return false;
     }
     let limit = u64::from(settle_seconds(draft.desired, heard)) * 1000;
+    let grace = u64::from(crash_loops::GRACE_SECONDS) * 1000;
     awaited_since(standing, name, draft.now).plus(limit) <= draft.now
+        || crash_loops::since(draft, standing, name).is_some_and(|since| since.plus(grace) <= draft.now)
 }
 
 /// How long it may take until what was begun on a node is healthy: what runs there may have to go elsewhere first.

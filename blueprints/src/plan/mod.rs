@@ -16,6 +16,7 @@ mod changes;
 mod charters;
 mod components;
 mod contents;
+mod crash_loops;
 mod depot;
 mod destroy;
 mod draft;

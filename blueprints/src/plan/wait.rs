@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Plan, Progress};
 use crate::desired::Desired;
 use crate::event::{Event, What};
+use crate::manifest::FAILING_CHECK_SECONDS;
 use crate::names::{ComponentName, NodeName, ResourcePath, SiteName, Timestamp};
 use crate::node::PREFLIGHT_AGAIN_MS;
 use crate::observed::{Heard, Observed};
@@ -331,7 +332,7 @@ fn next_run(desired: &Desired, heard: &Heard, component: &ComponentName) -> Opti
     let awaited = status.checks.iter().filter(ill);
     let due = |(name, result): (&String, &crate::status::CheckResult)| {
         // What is not ok is looked at more often than what is; this is the latest.
-        let ahead = u64::from(*every.get(name.as_str())?) * 1000;
+        let ahead = u64::from(FAILING_CHECK_SECONDS.min(*every.get(name.as_str())?)) * 1000;
         let age = heard.status.at.since(result.at);
         Some(Timestamp((heard.at.0 + ahead).saturating_sub(age)))
     };

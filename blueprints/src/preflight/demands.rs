@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Subject;
+use super::{Conflict, Subject};
 use crate::blueprint::{Blueprint, Port};
 use crate::lock::Lock;
 use crate::manifest::{STATE_DIR, STORE_DIR};
@@ -31,6 +31,8 @@ pub struct ComponentDemands {
     pub names: BTreeSet<Lookup>,
     /// The size of packets that must pass between nodes unbroken, in bytes; 0: any will do.
     pub mtu: u32,
+    /// Software that must not be on the machine before the component is installed.
+    pub conflicts: Vec<Conflict>,
 }
 
 /// Something that the kernel must be able to do.
@@ -133,6 +135,8 @@ pub struct Demands {
     pub ports: Vec<Served>,
     /// The size of packets that must pass between nodes unbroken, in bytes; 0: any will do.
     pub mtu: u32,
+    /// Software that must not be on the machine.
+    pub conflicts: Vec<Conflict>,
     /// What may fail all the same, since the blueprint says so.
     pub ignored: BTreeSet<Subject>,
 }
@@ -162,13 +166,16 @@ impl Demands {
     }
 
     fn add(&mut self, name: &ComponentName, component: &Component) {
-        let ComponentDemands { cpus, memory_mib, disk_mib, kernel, names, mtu } = &component.demands;
+        let ComponentDemands { cpus, memory_mib, disk_mib, kernel, names, mtu, conflicts } =
+            &component.demands;
         self.millicpus += thousandths(*cpus);
         self.memory_mib += memory_mib;
         self.space(component.folders.first().map_or(STATE_DIR, |folder| &folder.path), *disk_mib);
         self.kernel.extend(kernel.iter().cloned());
         self.names.extend(names);
         self.mtu = self.mtu.max(*mtu);
+        self.conflicts.extend(conflicts.iter().cloned());
+        self.conflicts.extend(component.account.as_deref().map(Conflict::with_account));
         let served = |port: &ServicePort| {
             let (port, from) = (port.port(), roles_of(port.from));
             Served { port, component: name.clone(), from }

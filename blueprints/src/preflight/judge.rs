@@ -28,6 +28,7 @@ pub fn judge(demands: &Demands, measures: &Measures) -> Vec<Lack> {
     judge.kernel(&measures.kernel);
     judge.names(&measures.names);
     if measures.bare {
+        judge.conflicts(measures.conflicts.as_deref());
         judge.disks(&measures.disks);
         judge.ports(measures);
         for (peer, seen) in &measures.peers {
@@ -200,6 +201,18 @@ impl Judge<'_> {
 }
 
 impl Judge<'_> {
+    fn conflicts(&mut self, output: Option<&str>) {
+        let conflicts = &self.demands.conflicts;
+        if output.is_none() && !conflicts.is_empty() {
+            self.unknown(Subject::Conflicts, "whether conflicting software is installed");
+        }
+        for conflict in conflicts {
+            if let Some(found) = output.and_then(|output| conflict.found_in(output)) {
+                self.error(Subject::Conflicts, found, &conflict.remedy);
+            }
+        }
+    }
+
     fn peer(&mut self, peer: &NodeName, seen: &PeerSeen) {
         if let Some(why) = &seen.silent {
             let said = format!("the agent of {peer} (port {AGENT_PORT}/tcp) cannot be reached: {why}");

@@ -25,6 +25,7 @@ fn demands() -> Demands {
             from: Role::ALL.into(),
         }],
         mtu: 1500,
+        conflicts: vec![Conflict::with_account("etcd")],
         ignored: BTreeSet::new(),
     }
 }
@@ -48,6 +49,7 @@ fn whole() -> Measures {
         kernel: demands().kernel.into_iter().map(|demand| (demand, 128)).collect(),
         names: [Lookup::HostName, Lookup::Address].map(|lookup| (lookup, Ok("a".to_owned()))).into(),
         ports: [(port(2379), None)].into(),
+        conflicts: Some(String::new()),
         peers: [(other(), near())].into(),
     }
 }
@@ -158,6 +160,16 @@ fn what_could_not_be_told_counts_as_lacking() {
     let all = Subject::ALL.into_iter().filter(|subject| !told.contains(subject));
     assert_eq!(subjects, all.collect());
     assert!(lacks.iter().all(|f| f.severity == Severity::Error && f.said.ends_with("could not be told")));
+}
+
+#[test]
+fn conflicting_software_is_an_error_only_before_the_first_install() {
+    let message = "Castrum would conflict with another user: account `etcd` exists";
+    let conflicts = Some("conflict account:etcd\n".to_owned());
+    let lacks = judge(&demands(), &Measures { conflicts: conflicts.clone(), ..whole() });
+    let lacks: Vec<_> = lacks.iter().map(|lack| (lack.subject, lack.severity, lack.said.as_str())).collect();
+    assert_eq!(lacks, [(Subject::Conflicts, Severity::Error, message)]);
+    assert_eq!(judge(&demands(), &Measures { conflicts, bare: false, ..whole() }), []);
 }
 
 #[test]

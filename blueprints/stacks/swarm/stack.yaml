@@ -179,6 +179,19 @@ components:
       # Many a program asks for both of its own host when it starts, and hangs where nobody answers. Nodes find each other by
       # address, so no name of another one is asked for.
       names: [host-name, address]
+      # Another containerd is no conflict: ours has its own socket and directories.
+      conflicts:
+        - software: Docker
+          signs:
+            - unit: docker.service
+            - unit: docker.socket
+            - unit: snap.docker.dockerd.service
+            - socket: /run/docker.sock
+            - interface: docker0
+            - interface: docker_gwbridge
+          remedy: >-
+            use another machine, or stop its containers, run `systemctl disable --now docker.socket docker.service`
+            and delete its bridges (`ip link delete docker0`)
     settings:
       bridge:
         description: The address and range of the engine's own bridge on each node.
@@ -186,7 +199,11 @@ components:
       addressPool:
         description: The range that other networks local to one node are cut from.
         default: 172.27.0.0/16
+      dns:
+        description: IP addresses of the DNS servers that containers use. If the list is empty, they use the host's resolvers.
+        default: []
     config:
+      check.sh: docker/check.sh.hbs
       daemon.json: docker/daemon.json.hbs
     unit: docker/unit.service.hbs
     checks:
@@ -194,6 +211,14 @@ components:
         description: The engine answers and keeps its layers on a file system that can hold them.
         assert:
           http: {socket: /run/docker.sock, url: "http://docker/info", pointer: /Driver, equals: overlay2}
+      # Like every check, it also runs after each restart of the engine or of containerd.
+      - name: container
+        description: A container starts and its network works.
+        roles: [agent, public-agent]
+        every: 300
+        timeout: 60
+        assert:
+          exec: [sh, "{{config}}/check.sh", "{{node.address}}"]
     changes:
       versions:
         package: docker.io

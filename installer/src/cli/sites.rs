@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use castrum_blueprints::blueprint::Site;
-use castrum_blueprints::desired::{existing_machines, former_machines, listening_ports, machine_path};
+use castrum_blueprints::desired::{
+    conflicting_software, existing_machines, former_machines, listening_ports, machine_path,
+};
 use castrum_blueprints::document::{Code, Problem};
 use castrum_blueprints::lock::{Lock, LockedSite};
 use castrum_blueprints::names::{NodeName, SiteName};
@@ -81,6 +83,7 @@ impl Context {
             former: former_machines(&self.blueprint, &lock.sites, name),
             known: lock.sites.get(name).into_iter().flat_map(|pinned| pinned.lent.keys()).map(path).collect(),
             listening: listening_ports(&self.blueprint, &self.stack, lock, name),
+            conflicts: conflicting_software(&self.blueprint, &self.stack, lock, name),
             world,
         };
         Ok(places::open(&site.provider, place).await?.provider)

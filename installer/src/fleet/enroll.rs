@@ -23,6 +23,23 @@ use crate::trust::{Boot, denied};
 pub(super) const COMMAND: Duration = Duration::from_mins(1);
 const UPLOAD: Duration = Duration::from_mins(10);
 
+/// Restarts the agent. If it has been crashing since an earlier enrollment and still does, prints the end of its journal.
+const START_AGENT: &str = r#"set -e
+unit=castrum-agent.service
+is_crashing() { [ "$(systemctl show --property=NRestarts --value $unit)" -ge 5 ]; }
+seconds=0
+if is_crashing; then seconds=15; systemctl reset-failed $unit; fi
+systemctl daemon-reload
+systemctl enable --quiet $unit
+systemctl restart --no-block $unit
+for _ in $(seq $seconds); do
+    sleep 1
+    if is_crashing; then
+        journalctl --unit $unit --lines=12 --output=cat | tr -d '\000-\011\013-\037' | cut -c1-300 | awk '!seen[$0]++'
+        break
+    fi
+done"#;
+
 pub(super) async fn enroll(shared: &Shared, enrollment: &Enrollment) -> Result<(), Failure> {
     let session = shared.session(&enrollment.reach).await?;
     let node = Node { shared, enrollment, session };
@@ -173,8 +190,14 @@ impl Node<'_> {
     }
 
     async fn start(&self) -> Result<(), Failure> {
-        let script = "systemctl daemon-reload && systemctl enable --quiet castrum-agent.service && \
-                      systemctl restart --no-block castrum-agent.service";
-        self.root(script, "", COMMAND).await.map(drop)
+        let output = self.root(START_AGENT, "", COMMAND).await?;
+        let log = String::from_utf8_lossy(&output);
+        if log.trim().is_empty() {
+            return Ok(());
+        }
+        let node = &self.enrollment.reach.peer.name;
+        let log = log.lines().collect::<Vec<_>>().join("; ");
+        Err(Failure::new(FailureClass::Invalid, format!("the agent on {node} keeps crashing: {log}"))
+            .with_hint(format!("see `castrum node logs {node} agent`")))
     }
 }

@@ -5,6 +5,7 @@ use castrum_blueprints::names::{ClusterName, NodeName};
 use castrum_blueprints::plan::{Area, Debt, Plan, RECALLED};
 
 use super::facts::{NodeFacts, nodes};
+use super::logs::log_sections;
 use super::names::{node_in, ranges};
 use super::status_view::{components_table, nodes_table};
 use super::style::{Text, Tone, clean, counted, paint, shell_word, wrap};
@@ -53,6 +54,7 @@ pub fn finish_text(finish: &Finish<'_>, opts: &Opts) -> String {
         text.heading(opts.color, "Still waiting");
         wait_lines(&mut text, &waiting, MOST, opts);
     }
+    log_sections(&mut text, world, &world.plan.blocked, opts);
     text.heading(opts.color, "What next");
     let next = next(finish, &all);
     let longest = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);

@@ -11,6 +11,7 @@ pub mod finish_view;
 pub mod get_view;
 pub mod graph_view;
 pub mod keys_view;
+mod logs;
 mod names;
 pub mod plan_view;
 pub mod preflight_view;

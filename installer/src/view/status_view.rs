@@ -11,6 +11,7 @@ use castrum_blueprints::trust::{Expiry, Validity};
 use serde_json::{Value, json};
 
 use super::facts::{Agent, NodeFacts, Tally, nodes, tallies, version};
+use super::logs::{log_sections, logs};
 use super::names::ranges;
 use super::style::{Text, Tone, age, counted, duration, paint, safe, wrap};
 use super::table::{Cell, Table, cell, toned};
@@ -58,6 +59,7 @@ pub(super) fn trouble(text: &mut Text, world: &World<'_>, opts: &Opts) {
         text.heading(opts.color, "Waiting");
         wait_lines(text, &world.plan.blocked, MOST, opts);
     }
+    log_sections(text, world, &world.plan.blocked, opts);
 }
 
 fn headline(world: &World<'_>, all: &[NodeFacts<'_>], opts: &Opts) -> String {
@@ -301,6 +303,7 @@ pub fn status_json(world: &World<'_>, now: Timestamp) -> Value {
         "steps": world.plan.steps.len(),
         "debt": world.plan.debt,
         "waits": waits,
+        "logs": logs(world, &world.plan.blocked),
         "blind": world.observed.blind,
     }))
 }

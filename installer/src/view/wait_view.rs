@@ -4,6 +4,7 @@ use castrum_blueprints::names::{NodeName, Timestamp};
 use castrum_blueprints::plan::{Blocked, Outlook};
 use serde_json::{Value, json};
 
+use super::logs::{log_of, log_sections};
 use super::style::{Text, Tone, age, clean, counted, paint, safe, wrap};
 use super::{FORMAT_VERSION, Opts, World};
 
@@ -68,6 +69,7 @@ pub fn waits_text(world: &World<'_>, question: Question<'_>, opts: &Opts) -> Str
         let rest = counted(waits.len() - MOST, "more wait");
         text.line(&format!("\nand {rest}; `castrum explain wait NODE` shows those of one node"));
     }
+    log_sections(&mut text, world, waits.iter().map(|(blocked, _)| *blocked), opts);
     if steps > 0 && !question.run {
         let (steps, blueprint) = (counted(steps, "step"), clean(question.blueprint));
         let line =
@@ -132,7 +134,7 @@ pub fn waits_json(world: &World<'_>, question: Question<'_>, now: Timestamp) -> 
                 "last_seen": blocked.last_seen, "last_seen_at": outlook.last_seen_at,
                 "next_check": outlook.next_check, "patience_seconds": outlook.patience_seconds,
                 "by_debt": blocked.by_debt, "needs_apply": question.needs_apply(blocked),
-                "unblocks": outlook.unblocks, "command": outlook.command,
+                "unblocks": outlook.unblocks, "command": outlook.command, "log": log_of(world, blocked),
             })
         })
         .collect();

@@ -110,8 +110,10 @@ async fn run(
     }
     let said = fs::read(&path).map_err(failed)?;
     let said = String::from_utf8_lossy(&said);
-    let said = said.trim().lines().last().unwrap_or("nothing was said");
-    Err(ScriptError::Failed(format!("{} ({status})", said.chars().take(SAID).collect::<String>())))
+    // The last line is often only a summary of the error before it.
+    let lines = said.trim().lines().rev().take(3).map(|line| line.chars().take(SAID).collect::<String>());
+    let said = lines.reduce(|later, earlier| format!("{earlier}; {later}"));
+    Err(ScriptError::Failed(format!("{} ({status})", said.as_deref().unwrap_or("nothing was said"))))
 }
 
 /// The file at `path`, empty and locked, once nobody else holds it.
@@ -180,8 +182,11 @@ mod tests {
         };
         lay(&format!("cp $1 {0}; echo $2 >>{0}", laid.display())).await.expect("laid down");
         assert_eq!(fs::read_to_string(&laid).expect("there"), "dataone\n");
-        let error = lay("echo no room >&2; false; touch never").await.expect_err("it failed").to_string();
-        assert!(error.contains("no room") && error.contains("exit status: 1"), "{error}");
+        let error = lay("echo no room >&2; echo gave up >&2; false; touch never")
+            .await
+            .expect_err("it failed")
+            .to_string();
+        assert!(error.contains("no room; gave up") && error.contains("exit status: 1"), "{error}");
         let error = lay("false").await.expect_err("it failed").to_string();
         assert!(error.contains("nothing was said"), "what another one said is told: {error}");
     }

@@ -10,7 +10,7 @@ use castrum_blueprints::status::Verdict;
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustls::ClientConfig;
 use serde_json::Value;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -207,7 +207,7 @@ async fn check_exec(command: &[String], patience: Duration) -> (Verdict, String)
         .env("PATH", PATH)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
+        .stderr(Stdio::piped())
         .process_group(0)
         .spawn();
     let mut child = match spawned {
@@ -227,17 +227,11 @@ async fn check_exec(command: &[String], patience: Duration) -> (Verdict, String)
 
 /// The end of the command itself: what it left running in the background may hold its output open, and is not waited for.
 async fn ended(child: &mut Child) -> std::io::Result<(ExitStatus, String)> {
-    let stdout = child.stdout.take();
-    let mut output = Vec::new();
+    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let (mut output, mut errors) = (Vec::new(), Vec::new());
     let status = {
         let read = async {
-            let Some(mut stdout) = stdout else { return };
-            let mut piece = [0; MOST_OUTPUT];
-            // Output that cannot be read is output that was not there; the status decides. Its end says most.
-            while let Ok(read @ 1..) = stdout.read(&mut piece).await {
-                output.extend_from_slice(&piece[..read]);
-                output.drain(..output.len().saturating_sub(MOST_OUTPUT));
-            }
+            tokio::join!(read_tail(stdout, &mut output), read_tail(stderr, &mut errors));
         };
         let mut read = std::pin::pin!(read);
         tokio::select! {
@@ -248,7 +242,20 @@ async fn ended(child: &mut Child) -> std::io::Result<(ExitStatus, String)> {
             () = &mut read => child.wait().await?,
         }
     };
+    // A script that breaks before it prints its result has the cause on stderr.
+    let output = if output.trim_ascii().is_empty() && !status.success() { errors } else { output };
     Ok((status, String::from_utf8_lossy(&output).into_owned()))
+}
+
+/// Reads `pipe` to its end, and keeps the last [`MOST_OUTPUT`] bytes in `tail`.
+async fn read_tail(pipe: Option<impl AsyncRead + Unpin>, tail: &mut Vec<u8>) {
+    let Some(mut pipe) = pipe else { return };
+    let mut piece = vec![0; MOST_OUTPUT];
+    // Output that cannot be read is output that was not there; the status decides. Its end says most.
+    while let Ok(read @ 1..) = pipe.read(&mut piece).await {
+        tail.extend_from_slice(&piece[..read]);
+        tail.drain(..tail.len().saturating_sub(MOST_OUTPUT));
+    }
 }
 
 fn verdict_of(status: ExitStatus) -> Verdict {
@@ -507,5 +514,16 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         panic!("the child of the command still runs");
+    }
+
+    #[tokio::test]
+    async fn a_command_that_fails_without_output_is_explained_by_its_stderr() {
+        for (script, expected) in
+            [("echo cause >&2; exit 2", "cause"), ("echo result; echo noise >&2; exit 2", "result")]
+        {
+            let command = Assertion::Exec(["sh", "-c", script].map(str::to_owned).into());
+            let seen = check(None, &command, Duration::from_mins(1)).await;
+            assert_eq!(seen, (Verdict::Critical, expected.to_owned()));
+        }
     }
 }

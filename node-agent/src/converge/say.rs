@@ -11,6 +11,7 @@ use castrum_blueprints::stack::UNIT_CHECK;
 use castrum_blueprints::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 use tokio::sync::watch;
 
+use super::crashes::Crashes;
 use crate::act::files::{FileError, beside, make_dir};
 use crate::act::systemd::{Systemd, UnitSnapshot};
 use crate::checks::{Checks, wall_clock};
@@ -21,7 +22,7 @@ use crate::paths::Paths;
 use crate::succession::trial::Succession;
 
 /// What else is looked at for a status.
-type Sources<'a> = (&'a Book, &'a Systemd, &'a Checks);
+type Sources<'a> = (&'a Book, &'a Systemd, &'a Checks, &'a Crashes);
 
 /// Says how the node is.
 #[derive(Debug)]
@@ -139,7 +140,7 @@ impl Speaker {
 
     /// Says how the node is, if that has changed.
     pub fn say(&mut self, manifest: &Manifest, facts: &NodeFacts, decision: &Decision, sources: Sources<'_>) {
-        let (book, systemd, _) = sources;
+        let (book, systemd, ..) = sources;
         let now = wall_clock();
         self.since.retain(|name, _| decision.phases.contains_key(name));
         let mut components = BTreeMap::new();
@@ -220,7 +221,7 @@ fn component_status(
     manifest: &Manifest,
     name: &ComponentName,
     (progress, since): (&Progress, Timestamp),
-    (book, systemd, checks): Sources<'_>,
+    (book, systemd, checks, crashes): Sources<'_>,
 ) -> ComponentStatus {
     let ledger = book.ledger();
     let component = manifest.components.iter().find(|c| c.name == *name);
@@ -239,6 +240,8 @@ fn component_status(
         note: progress.note.clone(),
         checks: results,
         restarts: unit.restarts,
+        crash_loop: crashes.is_looping(name),
+        log: crashes.log(name),
         restored: entry.and_then(|entry| entry.restored.as_ref()).map(|restored| restored.id.clone()),
         seated: entry.and_then(|entry| entry.seated),
         founding: entry.filter(|entry| entry.member).map_or(0, |entry| entry.founding),

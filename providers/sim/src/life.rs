@@ -15,7 +15,7 @@ use castrum_blueprints::status::{CheckResult, ComponentStatus, NodeStatus, Phase
 
 use crate::audit::{Happened, Happening};
 use crate::chance::Dice;
-use crate::node::{Node, System};
+use crate::node::{Node, System, failed_start};
 use crate::place::Place;
 use crate::settings::Settings;
 use crate::state::{Agenda, Around, What};
@@ -43,6 +43,8 @@ const MAX_ROUNDS: u32 = 500;
 const CHECK_AGAIN_MS: u64 = 1_000;
 /// How often the checks of a component that has some for changes are run when they hold. Of others nobody would see it.
 const CHECK_CALMLY_MS: u64 = 5_000;
+/// With the backoff between them, this many failed starts take as long as a real agent needs to report a crash loop.
+const CRASH_LOOP_STARTS: u32 = 8;
 
 impl Scene<'_> {
     pub(crate) fn happens(&mut self, what: What) {
@@ -521,7 +523,8 @@ impl Scene<'_> {
                 *since = (progress.phase, shown);
             }
             let component = manifest.components.iter().find(|component| component.name == *name);
-            let status = status(component, progress, since.1, facts.components.get(name));
+            let status =
+                status(component, progress, since.1, facts.components.get(name), failed_start(facts, name));
             components.insert(name.clone(), status);
         }
         components
@@ -544,6 +547,7 @@ fn status(
     progress: &Progress,
     since: Timestamp,
     held: Option<&HeldFacts>,
+    failed_start: Option<&Attempt>,
 ) -> ComponentStatus {
     ComponentStatus {
         applied: component.map_or_else(|| Digest::of(b""), |component| component.digest.clone()),
@@ -552,6 +556,8 @@ fn status(
         note: progress.note.clone(),
         checks: held.map(|held| held.checks.clone()).unwrap_or_default(),
         restarts: held.map_or(0, |held| held.unit.restarts),
+        crash_loop: failed_start.is_some_and(|attempt| attempt.count >= CRASH_LOOP_STARTS),
+        log: failed_start.and_then(|attempt| attempt.error.clone()).into_iter().collect(),
         restored: held.and_then(|held| held.restored.as_ref()).map(|restored| restored.id.clone()),
         seated: held.and_then(|held| held.seated),
         founding: held.filter(|held| held.member).map_or(0, |held| held.founding),

@@ -7,8 +7,8 @@ use castrum_blueprints::boot::{BOOT_FILE, BootConfig};
 use castrum_blueprints::manifest::Manifest;
 use castrum_blueprints::names::{ComponentName, Digest, ResourcePath, Role, Timestamp};
 use castrum_blueprints::node::{
-    Action, GivenUp, Ill, NodeFacts, Probation, UnitState, changed, is_tried, keeps_former, recalled,
-    way_back,
+    Action, Attempt, GivenUp, Ill, NodeFacts, Probation, UnitState, changed, is_tried, keeps_former,
+    recalled, way_back,
 };
 use castrum_blueprints::status::{FellBack, NodeStatus, Phase, WayBack};
 use serde::{Deserialize, Serialize};
@@ -105,6 +105,12 @@ pub(crate) struct Run {
     pub(crate) said: u64,
     /// When it was admitted.
     pub(crate) admitted_at: Timestamp,
+}
+
+/// The failed attempts to start a component. Their error stands in for the unit's journal.
+pub(crate) fn failed_start<'a>(facts: &'a NodeFacts, name: &ComponentName) -> Option<&'a Attempt> {
+    let mut failed = facts.attempts.iter().filter(|attempt| attempt.error.is_some());
+    failed.find(|attempt| attempt.action.starts() && attempt.action.component() == Some(name))
 }
 
 impl Node {
@@ -219,7 +225,10 @@ impl Node {
         self.probation = None;
         self.forget_other_checks(&before);
         let components = changed(&before, &next);
-        self.fell_back = Some(FellBack { generation: next.generation, components, failed, why, at: now });
+        let attempt = failed.as_ref().and_then(|name| failed_start(&self.facts, name));
+        let log = attempt.and_then(|attempt| attempt.error.clone()).into_iter().collect();
+        self.fell_back =
+            Some(FellBack { generation: next.generation, components, failed, why, log, at: now });
         self.content = Some(before.content.clone());
         self.manifest = Some(before);
         self.facts.attempts.clear();

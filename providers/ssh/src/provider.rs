@@ -1,10 +1,12 @@
 //! The contract's verbs over machines that exist already. A machine is not made but claimed, not destroyed but released.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use castrum_blueprints::blueprint::{ExistingMachine, Port};
 use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_blueprints::preflight::{CONFLICTS_SCRIPT, Conflict};
 use castrum_provider::{
     Abilities, Change, Ensured, Failure, FailureClass, MachineSeen, MachineSpec, Observation, PowerState,
     Provider, Removed, ResourceSeen, ResourceSpec, Wanted, now,
@@ -16,7 +18,8 @@ use crate::machine::{Said, SshOptions, run_script};
 use crate::owner::{Label, Owner};
 
 const LOOK: &str = include_str!("scripts/look.sh");
-const CHECK: &str = include_str!("scripts/check.sh");
+static CHECK: LazyLock<String> =
+    LazyLock::new(|| [CONFLICTS_SCRIPT, include_str!("scripts/check.sh")].concat());
 const CLAIM: &str = include_str!("scripts/claim.sh");
 const RELEASE: &str = include_str!("scripts/release.sh");
 
@@ -30,6 +33,7 @@ pub struct Ssh {
     /// Those that are nodes already: one of them that is dark keeps nobody from anything.
     known: BTreeSet<ResourcePath>,
     listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
+    conflicts: BTreeMap<ResourcePath, Vec<Conflict>>,
     options: SshOptions,
 }
 
@@ -57,7 +61,7 @@ impl Ssh {
         options: SshOptions,
     ) -> Self {
         let (former, known, listening) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self { cluster, machines, former, known, listening, options }
+        Self { cluster, machines, former, known, listening, conflicts: BTreeMap::new(), options }
     }
 
     /// With machines that are declared no more: they are looked at and released, and asked for nothing else.
@@ -76,6 +80,22 @@ impl Ssh {
     #[must_use]
     pub fn listening(self, listening: BTreeMap<ResourcePath, BTreeSet<Port>>) -> Self {
         Self { listening, ..self }
+    }
+
+    /// With the software that `preflight` refuses to find on each machine.
+    #[must_use]
+    pub fn conflicts(self, conflicts: BTreeMap<ResourcePath, Vec<Conflict>>) -> Self {
+        Self { conflicts, ..self }
+    }
+
+    /// Turns the output of the preflight script on one machine into failures.
+    fn findings(&self, path: &ResourcePath, machine: &ExistingMachine, output: &str) -> Vec<Failure> {
+        let conflicts = self.conflicts.get(path).into_iter().flatten().filter_map(|conflict| {
+            let message = format!("on machine `{}`, {}", machine.address, conflict.found_in(output)?);
+            Some(Failure::new(FailureClass::Unsupported, message).with_hint(&conflict.remedy))
+        });
+        let others = output.lines().filter(|line| !line.starts_with("conflict "));
+        conflicts.chain(others.map(|line| lacking(machine, line))).collect()
     }
 
     /// Looks whose each machine is, also of those that are declared no more.
@@ -224,14 +244,18 @@ impl Provider for Ssh {
         let arguments = |path: &ResourcePath| {
             let ports = self.listening.get(path).into_iter().flatten();
             let ports = ports.map(|port| format!("{}:{}", port.protocol.as_str(), port.number));
-            std::iter::once(self.cluster.to_string()).chain(ports).collect()
+            let signs = self.conflicts.get(path).into_iter().flatten().flat_map(|conflict| &conflict.signs);
+            std::iter::once(self.cluster.to_string())
+                .chain(ports)
+                .chain(signs.map(ToString::to_string))
+                .collect()
         };
-        let checked = self.everywhere(self.machines.iter(), CHECK, arguments).await.into_iter();
+        let checked = self.everywhere(self.machines.iter(), &CHECK, arguments).await.into_iter();
         checked
             .flat_map(|(path, machine, said)| match said {
                 Err(_) if self.known.contains(path) => Vec::new(),
                 Err(failure) => vec![failure],
-                Ok(said) => said.text.lines().map(|lack| lacking(machine, lack)).collect(),
+                Ok(said) => self.findings(path, machine, &said.text),
             })
             .collect()
     }
@@ -246,6 +270,15 @@ fn lacking(machine: &ExistingMachine, what: &str) -> Failure {
         return Failure::new(FailureClass::Unsupported, message).with_hint(format!(
             "see `ss -lnp 'sport = :{number}'` there, and stop it or use another machine"
         ));
+    }
+    if let Some(path) = what.strip_prefix("file ") {
+        let message = format!(
+            "on machine `{}`, `{path}` belongs to no cluster, and Castrum would overwrite or delete it",
+            machine.address
+        );
+        return Failure::new(FailureClass::Unsupported, message).with_hint(
+            "use another machine, or empty `/opt/castrum`, `/var/lib/castrum` and `/var/log/castrum` and remove all `castrum-*` units",
+        );
     }
     let message = format!("machine `{}` lacks {what}, which nodes need", machine.address);
     Failure::new(FailureClass::Unsupported, message).with_hint("use a machine with Debian 12 and systemd")

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use castrum_blueprints::blueprint::{ExistingMachine, Port, Protocol, Size};
 use castrum_blueprints::names::{ClusterId, ResourcePath, Role};
+use castrum_blueprints::preflight::{Conflict, Sign};
 use castrum_provider::{
     Attachments, Change, FailureClass, MachineSpec, PowerState, Provider, Removed, ResourceSpec, Wanted,
 };
@@ -308,4 +309,53 @@ async fn only_listed_machines_can_be_made() {
     assert_eq!(ssh.ensure(&wanted).await.unwrap_err().class, FailureClass::Unsupported);
     assert!(!ssh.abilities().boot_data && ssh.power().is_none());
     assert_eq!(ssh.remove(&path(1)).await.unwrap(), Removed::Absent);
+}
+
+async fn preflight_errors(ssh: &Ssh) -> Vec<String> {
+    let errors = ssh.preflight().await.into_iter().map(|failure| failure.message);
+    errors.filter(|message| !message.contains("lacks systemd")).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_machine_is_claimed() {
+    let server = Server::start();
+    let (ssh, wanted) = site(OURS, &[machine(&server)]);
+    let signs = vec![
+        Sign::Interface("lo".into()),
+        Sign::Interface("absent0".into()),
+        Sign::Account("root".into()),
+        Sign::Account("castrum-own".into()),
+    ];
+    let conflict = Conflict { software: "Other".into(), signs, remedy: "remove it".into() };
+    let ssh = ssh.conflicts([(path(1), vec![conflict])].into());
+    let prepare = "echo 'castrum-own:x:987:987:castrum component:/:/bin/false' >>/etc/passwd; \
+        mkdir -p /opt/castrum /var/lib/castrum/lost+found; touch /var/lib/castrum/data";
+    shell(&session(&server).await, prepare).await;
+
+    let errors = preflight_errors(&ssh).await;
+    assert_eq!(errors.len(), 2, "{errors:?}");
+    let found = "conflict with Other: network interface `lo` exists, account `root` exists";
+    assert!(errors[0].ends_with(found), "{errors:?}");
+    assert!(errors[1].contains("`/var/lib/castrum/data` belongs to no cluster"), "{errors:?}");
+    ssh.ensure(&wanted[0]).await.unwrap();
+    assert_eq!(preflight_errors(&ssh).await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_keeps_an_engine_that_the_owner_installed_after_the_claim() {
+    let server = Server::with(&Setup {
+        config: "SetEnv PATH=/opt/bin:/usr/sbin:/usr/bin\n".into(),
+        ..Setup::default()
+    });
+    let (ssh, wanted) = site(OURS, &[machine(&server)]);
+    let admin = session(&server).await;
+    let nothing_of_ours = "true";
+    let both_engines = "mkdir -p /opt/castrum/active/containerd /opt/bin; cp /bin/true /opt/bin/dockerd";
+    for state in [nothing_of_ours, both_engines] {
+        shell(&admin, "rm -rf /var/lib/docker").await;
+        ssh.ensure(&wanted[0]).await.unwrap();
+        shell(&admin, &format!("{state}; mkdir /var/lib/docker; echo data >/var/lib/docker/volume")).await;
+        assert_eq!(ssh.remove(&path(1)).await.unwrap(), Removed::Removed);
+        assert_eq!(shell(&admin, "cat /var/lib/docker/volume").await, "data\n");
+    }
 }

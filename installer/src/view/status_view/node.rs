@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::{generation, left, node_fields};
 use crate::view::facts::{NodeFacts, node};
+use crate::view::logs::log_sections;
 use crate::view::names::node_in;
 use crate::view::style::{Text, Tone, age, clean, counted, paint, safe, wrap};
 use crate::view::table::{Table, cell, toned};
@@ -44,6 +45,7 @@ pub fn node_text(world: &World<'_>, name: &NodeName, opts: &Opts) -> Option<Stri
         text.heading(opts.color, "Waiting");
         wait_lines(&mut text, &waits, 20, opts);
     }
+    log_sections(&mut text, world, &waits, opts);
     Some(text.0)
 }
 

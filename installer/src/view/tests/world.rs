@@ -221,6 +221,8 @@ pub(super) fn healthy() -> ComponentStatus {
         note: None,
         checks: BTreeMap::from([("answers".to_owned(), result)]),
         restarts: 0,
+        crash_loop: false,
+        log: Vec::new(),
         restored: None,
         seated: None,
         founding: 0,

@@ -63,7 +63,7 @@ fn what_the_node_was_well_with_is_kept_until_the_next_is_good() {
     assert!(book.accept(with(&cluster, 5, 5), &identity).unwrap());
     book = again();
     assert_eq!((shown(&book), book.probation().is_some()), ("5".to_owned(), true));
-    book.fall_back(Ill { component: None, why: "it fails".to_owned() }, Timestamp(7)).unwrap();
+    book.fall_back(Ill { component: None, why: "it fails".to_owned() }, Vec::new(), Timestamp(7)).unwrap();
     for _ in 0..2 {
         assert_eq!((shown(&book), book.generation(), book.probation().is_some()), ("2".to_owned(), 5, false));
         let fall = book.ledger().fell_back.as_ref().unwrap();
@@ -122,7 +122,7 @@ fn what_was_before_a_batch_is_gone_back_to_when_it_is_recalled_and_is_forgotten_
     assert_eq!(shown(&book), "1");
     // Who fails with the next goes back to what it was recalled to.
     assert!(book.accept(with(&cluster, 4, 4), &identity).unwrap());
-    book.fall_back(Ill { component: None, why: "it fails".to_owned() }, Timestamp(7)).unwrap();
+    book.fall_back(Ill { component: None, why: "it fails".to_owned() }, Vec::new(), Timestamp(7)).unwrap();
     assert_eq!(shown(&again()), "1");
     assert_eq!(take(recall(5)).0, "2", "it has nothing to go back to any more");
 }

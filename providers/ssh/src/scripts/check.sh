@@ -1,12 +1,18 @@
-# Prints what stands against a node, one lack a line. Arguments: the cluster, then ports as `tcp:2379`.
+# Prints what stands against a node, one lack a line. Arguments: the cluster, then ports as `tcp:2379` and signs of conflicts as `unit:x.service`.
 [ -d /run/systemd/system ] || echo systemd
 [ "$(uname -s)" = Linux ] || echo linux
 cluster=$1
 shift
 # On a machine that is ours already it is the platform that listens.
 if grep -qs "^castrum-cluster=$cluster\$" /etc/castrum/owner; then exit 0; fi
+# The claim refuses a machine of another cluster, with a better message than these.
+if [ ! -e /etc/castrum/owner ]; then
+    find_conflicts "$@"
+    # A release deletes these paths, so they must hold nothing of the owner's.
+    find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null
+fi
 for port; do
-    case $port in tcp:*) listens=0A ;; *) listens=07 ;; esac
+    case $port in tcp:*) listens=0A ;; udp:*) listens=07 ;; *) continue ;; esac
     hex=$(printf ':%04X' "${port#*:}")
     cat "/proc/net/${port%:*}" "/proc/net/${port%:*}6" 2>/dev/null |
         awk -v port="$hex\$" -v listens="$listens" '$2 ~ port && $4 == listens { found = 1 } END { exit !found }' &&

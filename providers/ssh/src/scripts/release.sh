@@ -64,7 +64,9 @@ tables() {
 bridges='DOCKER|docker0|docker_gwbridge|br-[0-9a-f]{12}'
 # A container that asks for its own published port.
 hairpin='-s ([0-9./]+) -d \2 .*-j MASQUERADE'
-if new_links | grep -qxF docker0; then
+# The owner may have installed an engine since the claim. Ours has stopped by now, so a bound socket is theirs.
+other_engine_runs() { grep -qE ' (/var)?/run/docker\.sock$' /proc/net/unix; }
+if [ -e /opt/castrum/active/docker ] && ! other_engine_runs && new_links | grep -qxF docker0; then
     for table in filter nat; do
         rules=$(tables iptables-save -t "$table" </dev/null)
         {
@@ -83,9 +85,12 @@ if new_links | grep -qxF docker0; then
         ip link delete "$link" </dev/null
     done
 fi
-for folder in /etc/docker /var/lib/docker /run/docker /run/containerd; do
-    ! is_new folders "$folder" || rm -rf --one-file-system "$folder"
-done
+other_engine_installed() { other_engine_runs || command -v dockerd >/dev/null || command -v containerd >/dev/null; }
+if [ -e /opt/castrum/active/containerd ] && ! other_engine_installed; then
+    for folder in /etc/docker /var/lib/docker /run/docker /run/containerd; do
+        ! is_new folders "$folder" || rm -rf --one-file-system "$folder"
+    done
+fi
 
 # The deepest mounts first, and again for those that were stacked. A disk that somebody mounted for us is emptied, and
 # stays where it is.

@@ -1,0 +1,201 @@
+//! "Healthy" means that containers work, and a failure shows its cause.
+//!
+//! The `assert_` functions work on any cluster with a node `agents-1`, and leave it as it was.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::world::{Ground, Ran, World, until, whether};
+
+const PATIENCE: Duration = Duration::from_mins(10);
+const AGENT: &str = "agents-1";
+const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";
+/// The addresses of two test DNS servers on the agent (RFC 5737).
+const HOST_DNS: &str = "198.51.100.53";
+const OTHER_DNS: &str = "198.51.100.54";
+
+/// A DNS server on the address `argv[1]` that answers every A query with that address.
+const DNS_SERVER: &str = r#"
+import socket, sys
+server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+server.bind((sys.argv[1], 53))
+while True:
+    query, client = server.recvfrom(512)
+    question = query[12:query.index(0, 12) + 5]
+    is_a = question[-3] == 1
+    answer = bytes.fromhex("c00c00010001000000000004") + socket.inet_aton(sys.argv[1]) if is_a else b""
+    server.sendto(query[:2] + bytes([0x81, 0x80, 0, 1, 0, is_a, 0, 0, 0, 0]) + question + answer, client)
+"#;
+
+/// The agent has started a real container, and the check has left nothing behind.
+pub fn assert_container_check_passes(world: &World) {
+    await_container_check(world, "ok", "a container started");
+    until(PATIENCE, "the check to clean up", || {
+        let all = as_root(world, &format!("{DOCKER} ps --all; {DOCKER} images --all"));
+        if all.contains("castrum/check") { Err(all) } else { Ok(()) }
+    });
+}
+
+/// Containers resolve an outside name through the resolver in the host's `/etc/resolv.conf`.
+pub fn assert_containers_use_host_resolvers(world: &World) {
+    as_root(
+        world,
+        &format!("cp /etc/resolv.conf /run/resolv.conf.saved; echo nameserver {HOST_DNS} >/etc/resolv.conf"),
+    );
+    assert_containers_resolve_through(world, HOST_DNS);
+    as_root(world, "cat /run/resolv.conf.saved >/etc/resolv.conf; rm /run/resolv.conf.saved");
+}
+
+/// `apply` (whose result is `ran`), `status` and `explain wait` all show `cause` in the log of a crashed unit.
+pub fn assert_log_is_shown(world: &World, ran: &Ran, cause: &str) {
+    for ran in [ran, &run(world, &["status"]), &run(world, &["explain", "wait"])] {
+        let mut lines = ran.stdout.lines().chain(ran.stderr.lines());
+        assert!(lines.any(|line| line.starts_with("  | ") && line.contains(cause)), "{}", ran.tail());
+    }
+}
+
+#[test]
+fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
+    let (world, ground) = World::on_ground("health", &[("masters", "master", 1), ("agents", "agent", 1)]);
+    // Longer than this test waits for any command: only an early report ends a run in time.
+    world.edit(
+        "stack: { name: swarm }",
+        "limits: { boot: 30m, settle: 30m, silence: 5m }\nstack: { name: swarm }",
+    );
+    refuses_a_host_with_docker(&world, &ground);
+
+    // The agent is a minimal host with the stub resolver of systemd-resolved. Its node agent cannot read its state.
+    ground.inside(
+        2,
+        &format!(
+            "rm /usr/lib/x86_64-linux-gnu/libdevmapper*; echo nameserver 127.0.0.53 >/etc/resolv.conf; \
+         mkdir -p /run/systemd/resolve; echo nameserver {HOST_DNS} >/run/systemd/resolve/resolv.conf; \
+         mkdir -p /var/lib/castrum/ledger.json"
+        ),
+    );
+    world.edit("name: swarm", "name: swarm, settings: { prometheus: { retention: forever } }");
+    let ran = run(&world, &["apply", "--yes"]);
+    assert_eq!(ran.code, 21, "{}", ran.tail());
+    let output = ran.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(
+        output.contains("the agent on agents-1 keeps crashing") && output.contains("ledger.json"),
+        "{output}"
+    );
+    assert_log_is_shown(&world, &ran, "not a valid duration string");
+
+    ground.inside(2, "rmdir /var/lib/castrum/ledger.json");
+    world.edit("forever", "7d");
+    apply(&world, 0);
+    assert_container_check_passes(&world);
+    assert_eq!(resolve(&world, HOST_DNS, "bridge"), HOST_DNS);
+
+    // Docker chooses the file to read when it starts.
+    as_root(&world, "echo nameserver 127.0.0.1 >/etc/resolv.conf");
+    a_broken_container_network_is_not_healthy(&world);
+    assert_containers_use_host_resolvers(&world);
+
+    world.edit("settings: {", &format!("settings: {{ docker: {{ dns: [{OTHER_DNS}, 198.51.100.55] }},"));
+    apply(&world, 0);
+    assert_containers_resolve_through(&world, OTHER_DNS);
+
+    world.edit("7d", "forever");
+    assert_log_is_shown(&world, &apply(&world, 23), "not a valid duration string");
+    world.destroy_well();
+}
+
+fn refuses_a_host_with_docker(world: &World, ground: &Ground) {
+    ground.inside(
+        2,
+        r"cd /etc/systemd/system
+        printf '[Socket]\nListenStream=/run/docker.sock\n[Install]\nWantedBy=sockets.target\n' >docker.socket
+        printf '[Service]\nExecStart=/bin/true\n[Install]\nWantedBy=multi-user.target\n' >docker.service
+        systemctl enable docker.service && systemctl start docker.socket && ip link add docker0 type bridge",
+    );
+    let ran = apply(world, 11);
+    let output = ran.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    for part in
+        ["`docker.service`", "`docker.socket`", "`/run/docker.sock`", "`docker0`", "systemctl disable --now"]
+    {
+        assert!(output.contains(part), "{part}: {output}");
+    }
+    for machine in [1, 2] {
+        ground.inside(machine, "test ! -e /etc/castrum && test ! -e /opt/castrum");
+    }
+    run(world, &["destroy", "--yes"]);
+    ground.inside(2, "test -S /run/docker.sock && systemctl is-active docker.socket && ip link show docker0");
+    // The remedy that the message gives.
+    ground.inside(2, "systemctl disable --now docker.socket docker.service && ip link delete docker0");
+}
+
+fn a_broken_container_network_is_not_healthy(world: &World) {
+    let iptables = "usr=/opt/castrum/active/docker/store/usr; lib=$usr/lib/x86_64-linux-gnu; \
+        LD_LIBRARY_PATH=$lib XTABLES_LIBDIR=$lib/xtables $usr/sbin/iptables";
+    as_root(
+        world,
+        &format!("{iptables} -I DOCKER-USER -i docker0 -j DROP; systemctl restart castrum-docker"),
+    );
+    await_container_check(world, "critical", "containers have no network");
+    assert_eq!(agent_status(world)["healthy"], false);
+    as_root(world, &format!("{iptables} -D DOCKER-USER -i docker0 -j DROP"));
+    until(PATIENCE, "a healthy agent", || whether(agent_status(world)["healthy"] == true));
+}
+
+fn assert_containers_resolve_through(world: &World, server: &str) {
+    // On a user-defined network, queries pass through Docker's embedded DNS server.
+    as_root(world, &format!("{DOCKER} network create test-dns"));
+    for network in ["bridge", "test-dns"] {
+        assert_eq!(resolve(world, server, network), server, "on {network}");
+    }
+    as_root(world, &format!("{DOCKER} network rm test-dns"));
+}
+
+/// Runs a DNS server at `server`, and returns the address that a container on `network` gets for an outside name.
+fn resolve(world: &World, server: &str, network: &str) -> String {
+    let output = as_root(
+        world,
+        &format!(
+            "ip address add {server} dev lo
+        systemd-run --quiet --collect --unit test-dns python3 -c '{DNS_SERVER}' {server}
+        trap 'systemctl stop test-dns; ip address del {server} dev lo; {DOCKER} rmi test-dns >/dev/null' EXIT
+        until ss -Hlun src {server} | grep -q .; do sleep 0.1; done
+        tar -c -T /dev/null | {DOCKER} import - test-dns >/dev/null
+        {DOCKER} run --rm --network {network} -v /usr:/usr:ro -v /usr/lib:/lib:ro -v /usr/lib64:/lib64:ro \
+            test-dns /usr/bin/getent hosts outside.example"
+        ),
+    );
+    output.split_whitespace().next().unwrap_or_default().to_owned()
+}
+
+fn await_container_check(world: &World, verdict: &str, message: &str) {
+    until(PATIENCE, "the container check", || {
+        let check = &agent_status(world)["status"]["components"]["docker"]["checks"]["container"];
+        let matches =
+            check["verdict"] == verdict && check["seen"].as_str().is_some_and(|seen| seen.contains(message));
+        if matches { Ok(()) } else { Err(check.to_string()) }
+    });
+}
+
+fn agent_status(world: &World) -> Value {
+    let ran = run(world, &["status", "--node", AGENT, "-o", "json"]);
+    serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}\n{}", ran.tail()))
+}
+
+/// Runs a shell script on the agent, and returns its output.
+fn as_root(world: &World, script: &str) -> String {
+    let command = format!("sudo sh -ec '{}'", script.replace('\'', r"'\''"));
+    let ran = run(world, &["node", "ssh", AGENT, "--", &command]);
+    assert_eq!(ran.code, 0, "{script}\n{}", ran.tail());
+    ran.stdout
+}
+
+#[track_caller]
+fn apply(world: &World, code: i32) -> Ran {
+    let ran = run(world, &["apply", "--yes"]);
+    assert_eq!(ran.code, code, "{}", ran.tail());
+    ran
+}
+
+fn run(world: &World, words: &[&str]) -> Ran {
+    world.start(words).wait(PATIENCE)
+}
