@@ -148,7 +148,7 @@ mod tests {
         std::os::unix::fs::symlink(path("bound"), path("link")).unwrap();
         fs::write(path("stale"), "").unwrap();
         let signs = ["bound", "link", "stale"].map(|name| Sign::Socket(path(name))).into();
-        let conflict = Conflict { software: "a daemon".to_owned(), signs, remedy: String::new() };
+        let conflict = Conflict { software: "a daemon".to_owned(), signs, hint: String::new() };
         let expected = format!("conflict socket:{}\nconflict socket:{}\n", path("bound"), path("link"));
         assert_eq!(find_conflicts(&[conflict]), Some(expected));
     }

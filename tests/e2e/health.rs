@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::world::{Ground, Ran, World, until, whether};
 
-const PATIENCE: Duration = Duration::from_mins(10);
+const TIMEOUT: Duration = Duration::from_mins(10);
 const AGENT: &str = "agents-1";
 const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";
 /// The addresses of two test DNS servers on the agent (RFC 5737).
@@ -31,7 +31,7 @@ while True:
 /// The agent has started a real container, and the check has left nothing behind.
 pub fn assert_container_check_passes(world: &World) {
     await_container_check(world, "ok", "a container started");
-    until(PATIENCE, "the check to clean up", || {
+    until(TIMEOUT, "the check to clean up", || {
         let all = as_root(world, &format!("{DOCKER} ps --all; {DOCKER} images --all"));
         if all.contains("castrum/check") { Err(all) } else { Ok(()) }
     });
@@ -124,7 +124,7 @@ fn refuses_a_host_with_docker(world: &World, ground: &Ground) {
     }
     run(world, &["destroy", "--yes"]);
     ground.inside(2, "test -S /run/docker.sock && systemctl is-active docker.socket && ip link show docker0");
-    // The remedy that the message gives.
+    // Follow the hint.
     ground.inside(2, "systemctl disable --now docker.socket docker.service && ip link delete docker0");
 }
 
@@ -138,7 +138,7 @@ fn a_broken_container_network_is_not_healthy(world: &World) {
     await_container_check(world, "critical", "containers have no network");
     assert_eq!(agent_status(world)["healthy"], false);
     as_root(world, &format!("{iptables} -D DOCKER-USER -i docker0 -j DROP"));
-    until(PATIENCE, "a healthy agent", || whether(agent_status(world)["healthy"] == true));
+    until(TIMEOUT, "a healthy agent", || whether(agent_status(world)["healthy"] == true));
 }
 
 fn assert_containers_resolve_through(world: &World, server: &str) {
@@ -168,7 +168,7 @@ fn resolve(world: &World, server: &str, network: &str) -> String {
 }
 
 fn await_container_check(world: &World, verdict: &str, message: &str) {
-    until(PATIENCE, "the container check", || {
+    until(TIMEOUT, "the container check", || {
         let check = &agent_status(world)["status"]["components"]["docker"]["checks"]["container"];
         let matches =
             check["verdict"] == verdict && check["seen"].as_str().is_some_and(|seen| seen.contains(message));
@@ -197,5 +197,5 @@ fn apply(world: &World, code: i32) -> Ran {
 }
 
 fn run(world: &World, words: &[&str]) -> Ran {
-    world.start(words).wait(PATIENCE)
+    world.start(words).wait(TIMEOUT)
 }

@@ -16,7 +16,7 @@ pub struct Conflict {
     /// Any one of these shows that the software is present.
     pub signs: Vec<Sign>,
     /// What the owner of the machine can do about it.
-    pub remedy: String,
+    pub hint: String,
 }
 
 /// Evidence that software is present on a machine. Displayed as `KIND:NAME`.
@@ -39,7 +39,7 @@ impl Conflict {
         Self {
             software: "another user".to_owned(),
             signs: vec![Sign::Account(account.to_owned())],
-            remedy: format!("use another machine, or rename or delete the account `{account}`"),
+            hint: format!("use another machine, or rename or delete the account `{account}`"),
         }
     }
 

@@ -208,7 +208,7 @@ impl Judge<'_> {
         }
         for conflict in conflicts {
             if let Some(found) = output.and_then(|output| conflict.found_in(output)) {
-                self.error(Subject::Conflicts, found, &conflict.remedy);
+                self.error(Subject::Conflicts, found, &conflict.hint);
             }
         }
     }

@@ -189,7 +189,7 @@ components:
             - socket: /run/docker.sock
             - interface: docker0
             - interface: docker_gwbridge
-          remedy: >-
+          hint: >-
             use another machine, or stop its containers, run `systemctl disable --now docker.socket docker.service`
             and delete its bridges (`ip link delete docker0`)
     settings:

@@ -92,7 +92,7 @@ impl Ssh {
     fn findings(&self, path: &ResourcePath, machine: &ExistingMachine, output: &str) -> Vec<Failure> {
         let conflicts = self.conflicts.get(path).into_iter().flatten().filter_map(|conflict| {
             let message = format!("on machine `{}`, {}", machine.address, conflict.found_in(output)?);
-            Some(Failure::new(FailureClass::Unsupported, message).with_hint(&conflict.remedy))
+            Some(Failure::new(FailureClass::Unsupported, message).with_hint(&conflict.hint))
         });
         let others = output.lines().filter(|line| !line.starts_with("conflict "));
         conflicts.chain(others.map(|line| lacking(machine, line))).collect()

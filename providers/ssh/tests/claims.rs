@@ -326,7 +326,7 @@ async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_mach
         Sign::Account("root".into()),
         Sign::Account("castrum-own".into()),
     ];
-    let conflict = Conflict { software: "Other".into(), signs, remedy: "remove it".into() };
+    let conflict = Conflict { software: "Other".into(), signs, hint: "remove it".into() };
     let ssh = ssh.conflicts([(path(1), vec![conflict])].into());
     let prepare = "echo 'castrum-own:x:987:987:castrum component:/:/bin/false' >>/etc/passwd; \
         mkdir -p /opt/castrum /var/lib/castrum/lost+found; touch /var/lib/castrum/data";
