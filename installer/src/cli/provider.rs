@@ -81,7 +81,8 @@ fn place<'a>(
     world: &'a Arc<World>,
 ) -> Place<'a> {
     let (machines, former, listening) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-    Place { cluster, site, settings, machines, former, known: BTreeSet::new(), listening, world }
+    let (known, conflicts) = (BTreeSet::new(), BTreeMap::new());
+    Place { cluster, site, settings, machines, former, known, listening, conflicts, world }
 }
 
 fn refused(error: OpenError) -> Failure {
