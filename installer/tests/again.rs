@@ -214,7 +214,8 @@ fn agents_that_had_begun_to_leave_and_are_declared_again_take_workload() {
 #[test]
 fn a_unit_that_never_starts_fails_apply_early_and_every_view_shows_its_log() {
     let place = Place(tempfile::tempdir().expect("a folder"));
-    let broken = SMALL.replace("newestImage: image-1", "components: { docker: { failingStarts: 1000 } }");
+    let broken =
+        SMALL.replace("newestImage: image-1", "components: { docker: { start: 0, failingStarts: 1000 } }");
     place.declare(&format!("{broken}limits: {{ settle: 1h }}\n"));
     let log = "\n  | simulated: the unit did not start\n";
     let (stdout, stderr) = place.run(&["apply", "--yes"], 22);
@@ -224,8 +225,9 @@ fn a_unit_that_never_starts_fails_apply_early_and_every_view_shows_its_log() {
         let output = String::from_utf8(castrum(place.0.path(), command).stdout).expect("text");
         assert_eq!(output.matches(log).count(), 1, "{command:?}: {output}");
     }
-    let status = castrum(place.0.path(), &["status", "--node", "agents-2", "-o", "json"]);
-    let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
-    let simulated_time = |field: &str| status["status"][field].as_u64().expect("a time");
-    assert!(simulated_time("at") - simulated_time("started_at") < 300_000, "{status:#}");
+    let (events, _) = place.run(&["events", "-o", "json"], 0);
+    let time = |event: &str| serde_json::from_str::<serde_json::Value>(event).ok()?["at"].as_u64();
+    let times: Vec<u64> = events.lines().filter_map(time).collect();
+    let simulated_ms = times[times.len() - 1] - times[0];
+    assert!(simulated_ms < 300_000, "{simulated_ms}");
 }

@@ -35,7 +35,8 @@ systemctl restart --no-block $unit
 for _ in $(seq $seconds); do
     sleep 1
     if is_crashing; then
-        journalctl --unit $unit --lines=12 --output=cat | tr -d '\000-\011\013-\037' | cut -c1-300 | awk '!seen[$0]++'
+        journalctl --unit $unit --lines=20 --output=cat | grep -vE "^(Start|Stop|$unit: Scheduled)" |
+            tr -d '\000-\011\013-\037' | cut -c1-300 | awk '!seen[$0]++'
         break
     fi
 done"#;

@@ -128,7 +128,7 @@ impl History {
 
 async fn read_journal(unit: &str) -> Vec<String> {
     let mut command = Command::new("journalctl");
-    command.args(["--unit", unit, "--boot", "--lines=50", "--all", "--output=json"]);
+    command.args(["--unit", unit, "--boot", "--lines=400", "--all", "--output=json"]);
     command.arg("--output-fields=MESSAGE,PRIORITY,_PID").stdin(Stdio::null()).kill_on_drop(true);
     match tokio::time::timeout(JOURNAL_TIMEOUT, command.output()).await {
         Ok(Ok(output)) => last_lines(&String::from_utf8_lossy(&output.stdout)),
@@ -163,6 +163,10 @@ fn message(entry: &str) -> Option<String> {
             String::from_utf8_lossy(&serde_json::from_value::<Vec<u8>>(bytes.clone()).ok()?).into_owned()
         }
     };
+    // So would indented lines: the usage text or the stack trace that follows an error.
+    if text.starts_with("  ") || text.starts_with('\t') {
+        return None;
+    }
     let mut text = text.replace(['\t', '\n'], " ").replace(char::is_control, "");
     text.truncate(text.floor_char_boundary(LOG_LINE_BYTES));
     Some(text).filter(|text| !text.trim().is_empty())
@@ -219,6 +223,7 @@ mod tests {
         entries.push(entry("7", json!("é".repeat(1000))));
         for _ in 0..2 {
             entries.push(entry("1", json!("Started.")));
+            entries.push(entry("7", json!("  --help  Show this usage text.")));
             entries.push(entry("7", json!(b"bad\x1b\x07\r\tflag")));
         }
         let lines = last_lines(&entries.iter().map(Value::to_string).collect::<Vec<_>>().join("\n"));
