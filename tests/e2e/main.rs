@@ -14,6 +14,7 @@ mod fallback;
 mod faults;
 mod frozen;
 mod full;
+mod health;
 mod keys;
 mod killed;
 mod leaving;
