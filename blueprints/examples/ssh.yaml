@@ -30,7 +30,3 @@ groups:
     role: public-agent
     machines:
       - { address: 10.0.0.31, privateAddress: 10.1.0.31, user: root }
-
-access:
-  authorizedKeys:
-    - ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz operator@desk

@@ -7,6 +7,7 @@ mod groups;
 mod machines;
 mod own;
 mod state;
+mod unsupported;
 
 use std::collections::BTreeMap;
 
@@ -42,6 +43,7 @@ pub fn check(document: &Document) -> Result<Checked, Findings> {
         check.preflight();
         check.limits();
         check.access();
+        check.unsupported_access();
         check.state();
         for group in &written.groups {
             check.group(group);

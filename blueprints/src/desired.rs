@@ -19,6 +19,7 @@ use crate::names::{
     ClusterId, ClusterName, ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName,
     Timestamp,
 };
+use crate::network::ContainerRange;
 use crate::observed::Observed;
 use crate::preflight::{Demands, Preflight};
 use crate::render::{RenderError, Renderer};
@@ -43,6 +44,8 @@ pub struct Desired {
     pub carried: BTreeMap<Role, Vec<ComponentName>>,
     /// What the machines of a role must have before anything is laid down on them.
     pub preflight: BTreeMap<Role, Arc<Preflight>>,
+    /// The address ranges of container networks. No node may have an address in one.
+    pub container_ranges: Arc<[ContainerRange]>,
     /// The node that founded, or shall found, each component that has a membership.
     pub founders: BTreeMap<ComponentName, NodeName>,
     /// Who the members are of what masters are members of.
@@ -321,6 +324,7 @@ pub fn resolve(
         nodes,
         carried,
         preflight,
+        container_ranges: ContainerRange::all(blueprint, stack).into(),
         founders,
         charters,
         restores,

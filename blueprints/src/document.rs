@@ -54,7 +54,7 @@ pub struct Document {
 pub struct Problem {
     /// The keys that lead to the value; where they end early in the document, the closest place is shown.
     pub keys: Vec<String>,
-    /// Its kind.
+    /// Its kind. `Code::Advice` is a warning; every other kind is an error.
     pub code: Code,
     /// What is wrong.
     pub message: String,
@@ -102,10 +102,12 @@ impl Document {
     pub fn findings_with(&self, problems: &[Problem]) -> Findings {
         let mut found = self.found.clone();
         for problem in problems {
-            let steps: Vec<Step<'_>> = problem.keys.iter().map(|key| Step::Key(key)).collect();
+            let steps: Vec<Step<'_>> =
+                problem.keys.iter().map(|key| key.parse().map_or(Step::Key(key), Step::Item)).collect();
+            let severity = if problem.code == Code::Advice { Severity::Warning } else { Severity::Error };
             found.add(&self.source, || {
                 let remark = Remark::error(problem.code, self.value_at(&steps), &*problem.message);
-                remark.about(show(&steps)).maybe_hint(problem.hint.clone())
+                Remark { severity, ..remark }.about(show(&steps)).maybe_hint(problem.hint.clone())
             });
         }
         found.into_findings(&self.source.file)
@@ -121,6 +123,16 @@ impl Document {
 
     pub(crate) fn source(&self) -> &Source {
         &self.source
+    }
+
+    /// Whether the text has a value at `steps`.
+    pub(crate) fn contains(&self, steps: &[Step<'_>]) -> bool {
+        let Some(root) = &self.root else { return false };
+        let found = steps.iter().try_fold(root, |node, step| match step {
+            Step::Key(key) => node.entry(key).map(|entry| &entry.value),
+            Step::Item(item) => node.items().get(*item),
+        });
+        found.is_some()
     }
 
     /// Where the value at `steps` is, or the closest place around it.
@@ -148,6 +160,11 @@ impl Document {
         }
         at
     }
+}
+
+/// Whether `text` is a valid zone name.
+pub(crate) fn is_zone(text: &str) -> bool {
+    words::Word::Zone.accepts(text)
 }
 
 /// The text of `bytes`, if it is text of a size that is worth reading.

@@ -25,7 +25,7 @@ use crate::manifest::{
     FolderManifest, HttpAssertion, MembershipManifest, OwnElement, PKI_DIR, Peer, Target,
 };
 use crate::names::{ComponentName, Digest, NodeName, Role};
-use crate::stack::{Component, Source, Stack};
+use crate::stack::{Component, Stack};
 
 /// Why a component cannot be rendered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,22 +46,6 @@ pub enum RenderError {
         /// Where in it.
         place: String,
         /// What is wrong.
-        message: String,
-    },
-    /// A blueprint names the release of a component that the stack does not have, or that has no packages.
-    #[error(
-        "stack.componentReleases.{component}: the stack has no component `{component}` that is made of packages"
-    )]
-    Release {
-        /// The component.
-        component: String,
-    },
-    /// A blueprint sets what the stack does not know, or with another type.
-    #[error("stack.settings.{path}: {message}")]
-    Setting {
-        /// `component.setting`.
-        path: String,
-        /// What is wrong with it.
         message: String,
     },
 }
@@ -160,7 +144,7 @@ struct Prepared {
 }
 
 impl Renderer {
-    /// Parses every template and checks every setting.
+    /// Parses every template.
     pub fn new(blueprint: &Blueprint, stack: &Stack, lock: &Lock) -> Result<Self, RenderError> {
         let mut templates = Handlebars::new();
         templates.set_strict_mode(true);
@@ -176,7 +160,6 @@ impl Renderer {
                 named.map_err(|error| RenderError::Template { path: text, message: error.to_string() })?;
             }
         }
-        check_settings(blueprint, stack)?;
         let chosen = &blueprint.stack.settings;
         let components = stack.components.iter().map(|(name, component)| {
             let mentions = |word: &str| mentions(component, &stack.templates, word);
@@ -555,37 +538,6 @@ pub(crate) fn mentions_in(text: &str, word: &str) -> bool {
             }
         })
     })
-}
-
-fn check_settings(blueprint: &Blueprint, stack: &Stack) -> Result<(), RenderError> {
-    for component in blueprint.stack.releases.keys() {
-        let source = stack.components.get(component.as_str()).and_then(|known| known.source.as_ref());
-        if !matches!(source, Some(Source::Deb(_))) {
-            return Err(RenderError::Release { component: component.clone() });
-        }
-    }
-    for (component, settings) in &blueprint.stack.settings {
-        let known = stack.components.get(component.as_str());
-        for (setting, value) in settings {
-            let path = format!("{component}.{setting}");
-            let fail = |message: String| Err(RenderError::Setting { path: path.clone(), message });
-            let Some(known) = known else { return fail(format!("the stack has no component `{component}`")) };
-            let Some(declared) = known.settings.get(setting) else {
-                let near = nearest(setting, known.settings.keys().map(String::as_str));
-                return fail(format!("the component has no such setting{near}"));
-            };
-            if std::mem::discriminant(value) != std::mem::discriminant(&declared.default) {
-                return fail(format!("a value like `{}` is expected, not `{value}`", declared.default));
-            }
-        }
-    }
-    Ok(())
-}
-
-fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let best = known.map(|k| (strsim::osa_distance(word, k), k)).min();
-    best.filter(|(distance, _)| *distance <= 3)
-        .map_or_else(String::new, |(_, k)| format!("; did you mean `{k}`?"))
 }
 
 fn merged_settings(component: &Component, chosen: Option<&BTreeMap<String, Value>>) -> Value {

@@ -11,7 +11,6 @@ mod reload;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::availability::AvailabilityCalls;
 use crate::blueprint::{Port, Protocol};
@@ -19,6 +18,7 @@ use crate::change::{Class, Undo, VersionRule};
 use crate::manifest::{Assertion, Call, HttpAssertion};
 use crate::names::{ComponentName, Digest, Role};
 use crate::preflight::ComponentDemands;
+use crate::settings::Setting;
 pub use backup::{BackupScripts, ScriptKind};
 pub use members::MemberScripts;
 pub use own::{own_check_file, own_check_name};
@@ -293,16 +293,6 @@ pub enum Reach {
     Outside,
 }
 
-/// Something a blueprint may set.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Setting {
-    /// What it does, in a sentence.
-    pub description: String,
-    /// The value if a blueprint says nothing; it also fixes the type.
-    pub default: Value,
-}
-
 /// How a component becomes part of the cluster: founded once on one node, joined by all others.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -503,6 +493,7 @@ fn check_component(
             say(format!("check `{}`: {problem}", check.name));
         }
     }
+    component.settings.iter().flat_map(|(name, setting)| setting.declaration_errors(name)).for_each(&mut say);
     for setting in component.changes.settings.keys().filter(|name| !component.settings.contains_key(*name)) {
         say(format!("`changes` names the setting `{setting}`, which it does not have"));
     }

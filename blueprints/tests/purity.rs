@@ -7,9 +7,10 @@ const CLIPPY: &str = include_str!("../clippy.toml");
 const ROOT_CLIPPY: &str = include_str!("../../clippy.toml");
 
 /// Each of these computes and does nothing else.
-const ALLOWED: [&str; 10] = [
+const ALLOWED: [&str; 11] = [
     "handlebars",
     "hmac",
+    "ipnet",
     "schemars",
     "serde",
     "serde-saphyr",

@@ -108,3 +108,69 @@ fn what_a_blueprint_or_a_command_names_and_is_not_there_is_shown() {
     assert_eq!(output.status.code(), Some(64));
     assert!(said(&output).contains("the stack has no component `nosuch`"), "{}", said(&output));
 }
+
+/// Runs a bash script in which `castrum` is the program under test.
+fn shell(folder: &Path, script: &str) -> Output {
+    let script = format!("set -o pipefail; castrum() {{ \"$CASTRUM\" \"$@\"; }}; {script}");
+    let mut bash = Command::new("bash");
+    bash.args(["-c", &script]).current_dir(folder).env_clear().stdin(Stdio::null());
+    bash.env("HOME", folder).env("PATH", "/usr/bin:/bin").env("CASTRUM", env!("CARGO_BIN_EXE_castrum"));
+    bash.output().expect("bash runs")
+}
+
+#[test]
+fn validate_and_fmt_read_pipes_and_other_commands_explain_why_not() {
+    let check = "checks: { own: { description: It works., run: own.sh } }\n";
+    let folder = folder(&format!("{SMALL}{check}").replace("name: small", "name:    small"));
+    std::fs::write(folder.path().join("own.sh"), "#!/bin/sh\n").expect("written");
+    for input in ["- < <(cat cluster.yaml)", "/dev/stdin < cluster.yaml", "<(cat cluster.yaml)"] {
+        let run = |command: &str| shell(folder.path(), &format!("castrum {command} {input}"));
+        let validated = run("validate");
+        assert!(validated.status.success(), "{input}: {}", said(&validated));
+        let formatted = run("fmt");
+        let text = String::from_utf8_lossy(&formatted.stdout);
+        assert!(formatted.status.success() && text.contains("\nname: small\n"), "{input}: {text}");
+        assert_eq!(run("fmt --check").status.code(), Some(2), "{input}");
+        for command in ["plan", "apply --yes", "events", "get nodes -f"] {
+            let refused = run(command);
+            assert_eq!(refused.status.code(), Some(64), "{command} {input}: {}", said(&refused));
+            assert!(said(&refused).contains("the lock file"), "{}", said(&refused));
+        }
+    }
+    assert_eq!(std::fs::read_dir(folder.path()).expect("a folder").count(), 2, "no file was written");
+}
+
+#[test]
+fn piped_output_is_complete() {
+    let group = "agents-with-a-name-that-is-very-long";
+    let folder =
+        folder(&SMALL.replace("stack:", &format!("  {group}: {{ role: agent, count: 45 }}\nstack:")));
+    let stdout = |words: &[&str]| {
+        let output = castrum(folder.path(), words).output().expect("castrum runs");
+        assert!(output.status.success(), "{words:?}: {}", said(&output));
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let events = stdout(&["apply", "--yes", "-o", "yaml"]);
+    assert!(events.lines().count() > 10 && events.lines().all(|line| line.starts_with("--- {")), "{events}");
+    for words in
+        [&["get", "nodes"][..], &["get", "resources"], &["get", "checks"], &["status"], &["timeline"]]
+    {
+        let text = stdout(words);
+        assert!(!text.contains('…') && text.contains(&format!("{group}-27 ")), "{words:?}\n{text}");
+    }
+    assert!(stdout(&["get", "nodes"]).contains(" 10.0.0.61 ") && stdout(&["status"]).contains("10.0.0.61 "));
+}
+
+#[test]
+fn a_run_survives_closed_pipes() {
+    let folder = folder(SMALL);
+    for words in
+        [&["apply", "--yes", "-vvv"][..], &["apply", "--yes", "-o", "json"], &["events"], &["validate"]]
+    {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let mut command = castrum(folder.path(), words);
+        let status = command.stdout(writer.try_clone().expect("a copy")).stderr(writer).status();
+        assert_eq!(status.expect("castrum runs").code(), Some(0), "{words:?}");
+    }
+}

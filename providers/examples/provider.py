@@ -39,6 +39,13 @@ def power(mine, call, keep):
 
 VERBS = {"preflight": lambda *_: [], "observe": observe, "ensure": ensure, "remove": remove, "power": power}
 
+def validate(settings):
+    def problem(key, value):
+        if key not in ("state", "seconds"): return f"provider `example` has no setting `{key}`"
+        if key == "state" and type(value) is not str: return "`state` must be a path"
+        if key == "seconds" and type(value) not in (int, float): return "`seconds` must be a number"
+    return [{"path": [key], "message": text} for key in settings if (text := problem(key, settings[key]))]
+
 def perform(call):
     verb = VERBS.get(call["verb"].split("-")[0]) or fail("unsupported", "the verb is not known")
     place = hello["settings"].get("state") or fail("invalid", "no state file", "give the setting `state`")
@@ -62,6 +69,7 @@ def answer(call):
 
 hello = json.loads(sys.stdin.readline() or sys.exit())
 if hello["contract"] != 1: sys.exit(say("refuse", failure={"class": "unsupported", "message": "I speak version 1"}))
+if "validate" in hello: sys.exit(say("validated", problems=validate(hello["settings"])))
 say("hello", contract=1, provider="example", version="1", abilities={"kinds": KINDS, "boot_data": True, "power": True})
 while (message := json.loads(sys.stdin.readline() or '{"say": "shutdown"}'))["say"] != "shutdown":
     if message["say"] == "call": answer(message)  # calls are short here: none is ever left to cancel

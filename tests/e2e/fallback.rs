@@ -25,10 +25,11 @@ fn a_change_that_does_not_work_is_tried_on_one_node_which_goes_back() {
     fs::create_dir(world.dir().join("checks")).expect("a folder");
     fs::write(world.dir().join("checks/kept.sh"), OWN_SCRIPT).expect("a script");
     world.apply_well();
-    world.edit("{ name: swarm }", "{ name: swarm, settings: { prometheus: { retention: forever } } }");
+    // A valid duration that overflows in Prometheus, which then fails to start.
+    world.edit("{ name: swarm }", "{ name: swarm, settings: { prometheus: { retention: 999y } } }");
     is_tried_on_one_which_goes_back(&world, "prometheus");
     // To this one only the cluster's own check objects. It may take its time to hold, as long as the process runs.
-    world.edit("forever", "13d");
+    world.edit("999y", "13d");
     world.edit("checks:", "limits: { settle: 45s }\nchecks:");
     is_tried_on_one_which_goes_back(&world, "it brings bad luck");
     world.destroy_well();

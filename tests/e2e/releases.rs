@@ -165,14 +165,14 @@ fn an_alarm_holds_up_every_change_of_the_store(world: &World, master: &str) {
 /// else gets them.
 fn a_version_that_does_not_start_is_tried_on_one_master(world: &World) {
     let (before, former) = (world.units(), versions(world, "prometheus"));
-    world.edit(QUOTA, &format!("{QUOTA}, prometheus: {{ retention: forever }}"));
+    world.edit(QUOTA, &format!("{QUOTA}, prometheus: {{ retention: 999y }}"));
     let failed = run(world, &["upgrade", "--yes"], &["prometheus"]);
     assert_eq!(failed.code, HEALTH, "{}", failed.tail());
     assert_eq!(versions(world, "prometheus"), former, "it does not run what it ran before");
     let after = world.units();
     let touched: Vec<_> = after.keys().filter(|unit| before.get(*unit) != after.get(*unit)).collect();
     assert!(matches!(touched[..], [(_, unit)] if unit == "castrum-prometheus.service"), "{touched:?}");
-    world.edit("forever", "8d");
+    world.edit("999y", "8d");
     let mended = run(world, &["apply", "--yes"], &[]);
     assert_eq!(mended.code, 0, "{}", mended.tail());
     let next = versions(world, "prometheus");

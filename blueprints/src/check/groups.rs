@@ -35,6 +35,7 @@ impl Check<'_> {
         self.site_of(group);
         self.name_of(group);
         self.machines(group);
+        self.unsupported_fields(group);
         let at = |key| [Step::Key("groups"), Step::Key(&group.name), Step::Key(key)];
         self.once(&at("zones"), group.zones.iter().map(Some), |zone| (*zone).clone());
         self.once(&at("openPorts"), group.open_ports.iter().copied(), |port| port_text(*port));

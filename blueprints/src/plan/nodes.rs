@@ -48,7 +48,10 @@ pub(super) fn plan<'a>(draft: &mut Draft<'a>) -> Standings<'a> {
         let machine = observed.resources.get(&node.machine).and_then(|seen| seen.machine.as_ref());
         let seen = observed.nodes.get(name);
         let (mut heard, mut refused) = (seen.and_then(|seen| seen.heard.as_ref()), false);
-        if let Some(machine) = machine {
+        if let Some(reason) = machine.and_then(|machine| address_conflict(draft, name, machine)) {
+            draft.set_aside(name, reason, observed.taken_at, Area::Preflight);
+            (heard, refused) = (None, true);
+        } else if let Some(machine) = machine {
             heard = judge(draft, (name, node), machine, seen);
         } else {
             // The last word of a machine that is gone is not for ever.
@@ -69,6 +72,13 @@ pub(super) fn plan<'a>(draft: &mut Draft<'a>) -> Standings<'a> {
         standing.set_aside = draft.is_set_aside(name);
     }
     standings
+}
+
+/// The error for a machine whose address is in a container range. Some addresses are only known once the machine exists.
+fn address_conflict(draft: &Draft<'_>, name: &NodeName, machine: &MachineSeen) -> Option<String> {
+    let address = machine.address.filter(|_| !draft.desired.replacing.contains(name))?;
+    let range = draft.desired.container_ranges.iter().find(|range| range.contains(address))?;
+    Some(format!("its address {address} is in {range}: {}", range.hint()))
 }
 
 /// What shows that the node has another role than it is declared with, as far as that concerns a quorum store.

@@ -65,6 +65,8 @@ components:
     settings:
       quotaBytes:
         description: How large the store may grow before it refuses writes.
+        type: integer
+        min: 1048576
         default: 2147483648
     config:
       etcd.env: etcd/etcd.env.hbs
@@ -182,9 +184,14 @@ components:
     settings:
       bridge:
         description: The address and range of the engine's own bridge on each node.
+        type: hostCidr
+        containerRange: true
         default: 172.26.0.1/24
       addressPool:
         description: The range that other networks local to one node are cut from.
+        type: cidr
+        maxPrefix: 24
+        containerRange: true
         default: 172.27.0.0/16
     config:
       daemon.json: docker/daemon.json.hbs
@@ -220,6 +227,9 @@ components:
     settings:
       addressPool:
         description: The range that further overlay networks are cut from.
+        type: cidr
+        maxPrefix: 24
+        containerRange: true
         default: 172.28.0.0/16
     membership:
       member:
@@ -351,6 +361,9 @@ components:
     settings:
       subnet:
         description: The range of the network.
+        type: cidr
+        maxPrefix: 28
+        containerRange: true
         default: 172.29.0.0/16
     membership:
       member:
@@ -427,9 +440,14 @@ components:
     settings:
       scrapeSeconds:
         description: Seconds between two measurements.
+        type: integer
+        min: 1
+        # The check `collects` needs a first sample within the default `limits.settle`.
+        max: 120
         default: 5
       retention:
         description: How long measurements are kept.
+        type: duration
         default: 7d
     config:
       prometheus.yaml: prometheus/prometheus.yaml.hbs
@@ -502,6 +520,7 @@ components:
     settings:
       servicePort:
         description: The port on which services are asked.
+        type: port
         default: 8080
     config:
       Caddyfile: edge/Caddyfile.hbs

@@ -76,9 +76,9 @@ pub struct BlueprintOption {
 pub enum Command {
     /// Write a commented blueprint to begin with
     Init(Init),
-    /// Check a blueprint; every finding at once
+    /// Check a blueprint; every finding at once (`-` reads standard input)
     Validate(Blueprint),
-    /// Bring a blueprint into its usual form; comments are kept
+    /// Bring a blueprint into its usual form; comments are kept (`-` formats standard input to standard output)
     Fmt(Fmt),
     /// Explain a field of the blueprint; or, with `wait`, what waits for what, and what would help
     Explain(Explain),

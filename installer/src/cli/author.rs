@@ -10,6 +10,7 @@ use super::context::Context;
 use super::fault::{Fault, code};
 use super::output::{note, print, print_json};
 use crate::commands;
+use crate::commands::validate::{Verdict, is_stream};
 use crate::project::{Project, write_whole};
 
 /// `castrum init`.
@@ -43,11 +44,11 @@ fn bytes(path: &Path) -> Result<Vec<u8>, Fault> {
 
 /// `castrum validate`.
 pub(super) fn validate(args: &Blueprint, global: &Global) -> Result<u8, Fault> {
-    let verdict = commands::validate::validate(&args.file.display().to_string(), &bytes(&args.file)?);
-    if verdict.is_valid() {
-        // The stack and its settings are part of what a blueprint says.
-        Context::load(&args.file)?;
-    }
+    let verdict = match Context::validated(&args.file, &bytes(&args.file)?) {
+        Ok(context) => Verdict { blueprint: Some(context.blueprint), findings: context.findings },
+        Err(Fault { findings: Some(findings), .. }) => Verdict { blueprint: None, findings: *findings },
+        Err(fault) => return Err(fault),
+    };
     match global.output {
         Format::Table => note(&verdict.render()),
         format => print_json(&verdict.to_json(), format),
@@ -59,6 +60,10 @@ pub(super) fn validate(args: &Blueprint, global: &Global) -> Result<u8, Fault> {
 pub(super) fn fmt(args: &Fmt) -> Result<u8, Fault> {
     let path = &args.blueprint.file;
     let formatted = commands::fmt::fmt(&path.display().to_string(), &bytes(path)?).map_err(Fault::invalid)?;
+    if is_stream(path) && !args.check {
+        print(&formatted.text);
+        return Ok(code::DONE);
+    }
     if !formatted.changed {
         return Ok(code::DONE);
     }

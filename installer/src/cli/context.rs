@@ -8,7 +8,7 @@ use std::sync::Arc;
 use castrum_blueprints::blueprint::{Blueprint, StackChoice};
 use castrum_blueprints::change::{Applied, Change, Holdings, Makeup, Remade, changes, machines, makeups};
 use castrum_blueprints::desired::{Desired, RELEASE, ResolveError, SUITE, resolve};
-use castrum_blueprints::document::{Document, Problem, read};
+use castrum_blueprints::document::{Code, Document, Findings, Problem, read};
 use castrum_blueprints::lock::{Lock, LockedImage};
 use castrum_blueprints::manifest::Blob;
 use castrum_blueprints::names::{ClusterId, ComponentName, Digest};
@@ -18,11 +18,11 @@ use castrum_provider::{Clock, Fleet};
 use castrum_provider_ssh::SshOptions;
 
 use super::fault::{Fault, code};
-use super::places;
+use super::{places, validation};
 use crate::artifacts::{Cache, orders};
 use crate::backup::Snapshots;
 use crate::clock::SystemClock;
-use crate::commands::validate::ReadBlueprintError;
+use crate::commands::validate::{ReadBlueprintError, is_stream};
 use crate::engine::Sites;
 use crate::fleet::{FleetOptions, HandOn, RealFleet};
 use crate::keyring::{KeyringFile, Unlock};
@@ -41,19 +41,38 @@ pub struct Context {
     pub stack: Stack,
     /// What should be known though it is no error, rendered.
     pub warnings: String,
+    /// Every warning, including those about sites whose provider could not validate their settings.
+    pub findings: Findings,
     document: Document,
 }
 
 impl Context {
     /// Reads and checks a blueprint and the stack that it names.
     pub fn load(path: &Path) -> Result<Self, Fault> {
+        if is_stream(path) {
+            let text = format!(
+                "this command cannot read the blueprint from `{}`: the lock file and `.castrum/` are kept next to the \
+                 blueprint file",
+                path.display()
+            );
+            let hint = "save the blueprint to a file; only `validate` and `fmt` read from a pipe";
+            return Err(Fault::new(code::USAGE, text).hint(hint));
+        }
         let bytes = Project::of(path).read_blueprint().map_err(|error| missing(&error, path))?;
         Self::of(path, &bytes)
     }
 
     /// The same as if the file at `path` held these bytes.
     pub fn of(path: &Path, bytes: &[u8]) -> Result<Self, Fault> {
-        let project = Project::of(path);
+        let context = Self::validated(path, bytes)?;
+        let project = Project::of(path).with_state(context.blueprint.state.as_ref())?;
+        Ok(Self { project: Arc::new(project), ..context })
+    }
+
+    /// Validates a blueprint without opening its remote state, so no credentials are needed.
+    pub(super) fn validated(path: &Path, bytes: &[u8]) -> Result<Self, Fault> {
+        // Relative paths in a piped blueprint start at the working directory.
+        let project = Project::of(if is_stream(path) { Path::new("-") } else { path });
         let document = read(&path.display().to_string(), bytes);
         let checked = check::check(&document).map_err(Fault::invalid)?;
         let (blueprint, warnings) = (checked.blueprint, checked.warnings.render());
@@ -61,8 +80,15 @@ impl Context {
         let stack = Stack::read(&files).and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.map_err(|error| Fault::of(code::BLUEPRINT, &error))?;
         files.append(&mut own_checks(&document, &blueprint, project.folder())?);
-        let project = Arc::new(project.with_state(blueprint.state.as_ref())?);
-        let context = Self { project, blueprint, files, stack, warnings, document };
+        let problems = validation::check(&blueprint, &stack);
+        let mut findings = document.findings_with(&problems);
+        findings.list.extend(checked.warnings.list);
+        findings.list.sort_by_key(|finding| (finding.line, finding.column));
+        if problems.iter().any(|problem| problem.code != Code::Advice) {
+            return Err(Fault::invalid(findings));
+        }
+        let context =
+            Self { project: Arc::new(project), blueprint, files, stack, warnings, findings, document };
         context.try_render()?;
         Ok(context)
     }
@@ -154,32 +180,16 @@ impl Context {
         trust.map(Arc::new).map_err(|error| Fault::of(code::ERROR, &error).hint(error.remedy()))
     }
 
-    fn bad_value(&self, keys: Vec<String>, message: String) -> Fault {
-        let code = castrum_blueprints::document::Code::BadValue;
-        self.invalid(&[Problem { keys, message, code, hint: None }])
-    }
-
     /// What is wrong with the blueprint, at its places.
     pub(super) fn invalid(&self, problems: &[Problem]) -> Fault {
         Fault::invalid(self.document.findings_with(problems))
     }
 
-    /// Renders every component once, so that a wrong setting is found before anything is made.
+    /// Parses every template, so that a syntax error is found before anything is created.
     fn try_render(&self) -> Result<(), Fault> {
-        use castrum_blueprints::render::{RenderError, Renderer};
         let lock = assumed_lock(self, None);
-        match Renderer::new(&self.blueprint, &self.stack, &lock) {
-            Ok(_) => Ok(()),
-            Err(RenderError::Setting { path, message }) => {
-                let keys = ["stack", "settings"].into_iter().chain(path.split('.')).map(str::to_owned);
-                Err(self.bad_value(keys.collect(), message))
-            }
-            Err(ref error @ RenderError::Release { ref component }) => {
-                let keys = ["stack", "componentReleases", component].map(str::to_owned);
-                Err(self.bad_value(keys.into(), error.to_string()))
-            }
-            Err(error) => Err(Fault::of(code::BLUEPRINT, &error)),
-        }
+        let renderer = castrum_blueprints::render::Renderer::new(&self.blueprint, &self.stack, &lock);
+        renderer.map(drop).map_err(|error| Fault::of(code::BLUEPRINT, &error))
     }
 }
 
@@ -280,7 +290,7 @@ fn stack_files(document: &Document, blueprint: &Blueprint, project: &Project) ->
     };
     read.map_err(|message| {
         let keys = ["stack", "name"].map(str::to_owned).into();
-        let code = castrum_blueprints::document::Code::UnknownReference;
+        let code = Code::UnknownReference;
         Fault::invalid(document.findings_with(&[Problem { keys, message, code, hint }]))
     })
 }
@@ -296,7 +306,7 @@ fn own_checks(document: &Document, blueprint: &Blueprint, folder: &Path) -> Resu
             Err(message) => problems.push(Problem {
                 keys: ["checks", name, "run"].map(str::to_owned).into(),
                 message,
-                code: castrum_blueprints::document::Code::UnknownReference,
+                code: Code::UnknownReference,
                 hint: Some("name a script of the blueprint's folder that begins with `#!`".to_owned()),
             }),
         }

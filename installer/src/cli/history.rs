@@ -13,7 +13,7 @@ use rustix::fs::inotify;
 use super::args::{Events, Format, Global, Timeline};
 use super::context::Context;
 use super::fault::{Fault, code};
-use super::output::{is_closed, note, opts, print, print_json};
+use super::output::{is_closed, note, opts, print, print_json, print_lines};
 use crate::clock::SystemClock;
 use crate::project::{Project, runs, write_whole};
 use crate::view::events_view::{EventFilter, event_line, events_ndjson, events_text};
@@ -51,7 +51,7 @@ pub(super) async fn events(args: &Events, global: &Global) -> Result<u8, Fault> 
                     print(&format!("{line}\n"));
                 }
             }
-            _ => print(&events_ndjson(fresh, &filter)),
+            format => print_lines(&events_ndjson(fresh, &filter), format),
         }
         if is_closed() {
             return Ok(code::DONE);
@@ -64,7 +64,7 @@ fn show(events: &[Event], filter: &EventFilter, global: &Global) {
     match global.output {
         Format::Table if events.is_empty() => note("there are no events yet\n"),
         Format::Table => print(&events_text(events, filter, &opts(global, SystemClock.now()))),
-        Format::Json | Format::Yaml => print(&events_ndjson(events, filter)),
+        format => print_lines(&events_ndjson(events, filter), format),
     }
 }
 

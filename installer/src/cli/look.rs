@@ -137,6 +137,7 @@ pub(super) async fn get(args: &Get, global: &Global) -> Result<u8, Fault> {
     let filter = Filter { role, group, site };
     let context = Context::load(&args.blueprint.file)?;
     let lock = context.lock()?;
+    check_filter(&filter, &context, lock.as_ref())?;
     let looked = Looked::at(context, lock).await?;
     let (world, now) = (looked.world(), looked.preview.clock.now());
     match global.output {
@@ -144,6 +145,27 @@ pub(super) async fn get(args: &Get, global: &Global) -> Result<u8, Fault> {
         format => print_json(&get_json(subject, &world, &filter, now), format),
     }
     Ok(code::DONE)
+}
+
+/// Rejects a misspelled group or site, which would otherwise give an empty list.
+fn check_filter(filter: &Filter, context: &Context, lock: Option<&Lock>) -> Result<(), Fault> {
+    let blueprint = &context.blueprint;
+    let unknown = |kind: &str, name: &str| {
+        let fault = Fault::new(code::USAGE, format!("the blueprint declares no {kind} `{name}`"));
+        Err(fault.hint(format!("use a name from `{kind}s` in the blueprint")))
+    };
+    if let Some(group) = filter.group.as_ref().filter(|group| !blueprint.groups.contains_key(*group)) {
+        return unknown("group", group.as_str());
+    }
+    match &filter.site {
+        Some(site)
+            if !blueprint.sites.contains_key(site)
+                && lock.is_none_or(|lock| !lock.sites.contains_key(site)) =>
+        {
+            unknown("site", site.as_str())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// `castrum wait-for`.
@@ -217,6 +239,14 @@ pub(super) async fn graph(args: &Graph, global: &Global) -> Result<u8, Fault> {
         GraphFormat::Svg => graph_view::GraphFormat::Svg,
         GraphFormat::Json => graph_view::GraphFormat::Json,
     };
-    print(&graph_text(&desired, &context.stack, format));
+    let text = graph_text(&desired, &context.stack, format);
+    if args.format.is_none() && global.output == Format::Yaml {
+        print_json(
+            &serde_json::from_str(&text).map_err(|error| Fault::of(code::ERROR, &error))?,
+            Format::Yaml,
+        );
+    } else {
+        print(&text);
+    }
     Ok(code::DONE)
 }

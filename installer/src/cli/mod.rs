@@ -9,6 +9,7 @@ mod context;
 mod destroy;
 mod ended;
 mod fault;
+mod flags;
 mod forget;
 mod history;
 mod hold;
@@ -29,6 +30,7 @@ mod scale;
 mod sites;
 mod unlock;
 mod upgrade;
+mod validation;
 
 use std::io;
 use std::path::Path;
@@ -59,8 +61,10 @@ pub fn main() -> ExitCode {
         }
     };
     logging(cli.global.verbose);
-    let ended =
-        preferences::apply(&mut cli.global, &matches).and_then(|()| run(&cli)).unwrap_or_else(|fault| {
+    let ended = flags::refuse_ignored(&cli, &matches)
+        .and_then(|()| preferences::apply(&mut cli.global, &matches))
+        .and_then(|()| run(&cli))
+        .unwrap_or_else(|fault| {
             output::fault(&fault, &cli.global);
             fault.code
         });
@@ -140,5 +144,7 @@ fn logging(verbose: u8) {
     use tracing_subscriber::EnvFilter;
     let level = ["warn", "castrum=info,warn", "castrum=debug,info", "trace"][usize::from(verbose.min(3))];
     let filter = EnvFilter::try_from_env("CASTRUM_LOG").unwrap_or_else(|_| EnvFilter::new(level));
-    let _ = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).try_init();
+    // By default a failed write is reported with `eprintln!`, which panics when standard error is a closed pipe.
+    let logger = tracing_subscriber::fmt().log_internal_errors(false);
+    let _ = logger.with_env_filter(filter).with_writer(io::stderr).try_init();
 }

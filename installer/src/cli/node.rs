@@ -63,6 +63,11 @@ async fn run(session: &Session, words: &[&str]) -> Result<u8, Fault> {
 }
 
 fn ended(status: Result<ExitStatus, crate::ssh::ShellError>) -> Result<u8, Fault> {
+    // The reader of our output has exited, as in `castrum node logs NODE | head`.
+    if matches!(&status, Err(crate::ssh::ShellError::Terminal(error)) if error.kind() == std::io::ErrorKind::BrokenPipe)
+    {
+        return Ok(code::DONE);
+    }
     match status.map_err(|error| Fault::of(code::ERROR, &error))? {
         ExitStatus::Code(status) => Ok(u8::try_from(status).unwrap_or(code::ERROR)),
         ExitStatus::Signal(name) => {

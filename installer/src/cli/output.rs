@@ -15,7 +15,7 @@ use crate::view::Opts;
 use crate::view::screen::{HumanScreen, JsonScreen, ScreenOpts};
 use crate::view::style;
 
-/// The width where there is no terminal.
+/// The width of a terminal that does not report its size.
 const WIDTH: usize = 100;
 
 /// Why data could not be written, the first time.
@@ -54,6 +54,24 @@ pub(super) fn print_json(value: &Value, format: Format) {
     }
 }
 
+/// Writes JSON lines. For YAML, each line becomes one document of a stream.
+pub(super) fn print_lines(lines: &str, format: Format) {
+    if format == Format::Yaml {
+        lines.lines().for_each(|line| print(&format!("--- {line}\n")));
+    } else {
+        print(lines);
+    }
+}
+
+/// Writes the events of a run as a YAML stream.
+struct YamlEvents;
+
+impl Listener for YamlEvents {
+    fn hear(&mut self, event: &Event) {
+        print_lines(&style::json_line(event), Format::Yaml);
+    }
+}
+
 /// Writes something for people.
 pub(super) fn note(text: &str) {
     if !text.is_empty() {
@@ -73,21 +91,13 @@ pub(super) fn fault(fault: &Fault, global: &Global) {
 /// How text for people is laid out on standard output.
 pub(super) fn opts(global: &Global, now: Timestamp) -> Opts {
     let terminal = std::io::stdout().is_terminal();
-    Opts {
-        width: if terminal { width(std::io::stdout()) } else { WIDTH },
-        color: color(global, terminal),
-        now,
-    }
+    Opts { width: if terminal { width(std::io::stdout()) } else { 0 }, color: color(global, terminal), now }
 }
 
 /// The same for standard error.
 pub(super) fn note_opts(global: &Global, now: Timestamp) -> Opts {
     let terminal = std::io::stderr().is_terminal();
-    Opts {
-        width: if terminal { width(std::io::stderr()) } else { WIDTH },
-        color: color(global, terminal),
-        now,
-    }
+    Opts { width: if terminal { width(std::io::stderr()) } else { 0 }, color: color(global, terminal), now }
 }
 
 fn color(global: &Global, terminal: bool) -> bool {
@@ -121,7 +131,10 @@ pub(super) fn plain_screen(global: &Global) -> Box<dyn Listener> {
 
 /// Whoever shows a run as it goes on.
 pub(super) fn screen(global: &Global, nodes: usize) -> (Box<dyn Listener>, Option<HumanScreen>) {
-    if global.output != Format::Table {
+    if global.output == Format::Yaml {
+        return (Box::new(YamlEvents), None);
+    }
+    if global.output == Format::Json {
         return (Box::new(JsonScreen::new(Box::new(std::io::stdout()))), None);
     }
     let terminal = std::io::stderr().is_terminal() && !global.no_color;

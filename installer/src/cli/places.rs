@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use castrum_blueprints::blueprint::{ExistingMachine, Port};
 use castrum_blueprints::names::{ClusterId, ResourcePath, SiteName};
+use castrum_blueprints::network::ContainerRange;
 use castrum_provider::conformance::Opened;
 use castrum_provider::{Deadlines, EXECUTABLE_PREFIX, Executable, Failure, Hello, ProcessProvider};
 use castrum_provider_local::{Local, LocalOptions};
@@ -42,6 +43,8 @@ pub(super) struct Place<'a> {
     pub(super) known: BTreeSet<ResourcePath>,
     /// What will listen on them.
     pub(super) listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
+    /// The ranges that their addresses must not be in.
+    pub(super) container_ranges: Vec<ContainerRange>,
     /// The world that simulated sites share.
     pub(super) world: &'a Arc<World>,
 }
@@ -113,7 +116,7 @@ pub(super) async fn open(name: &str, place: Place<'_>) -> Result<Opened, OpenErr
         "ssh" => {
             let options = ssh_options().map_err(OpenError::Other)?;
             let ssh = Ssh::new(cluster, place.machines, options).former(place.former).known(place.known);
-            Ok(Opened::here(ssh.listening(place.listening)))
+            Ok(Opened::here(ssh.listening(place.listening).container_ranges(place.container_ranges)))
         }
         SIM => {
             let sim = Sim::new(place.world, site, place.settings);

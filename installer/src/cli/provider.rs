@@ -10,7 +10,9 @@ use castrum_blueprints::desired::{RELEASE, existing_machines};
 use castrum_blueprints::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName};
 use castrum_blueprints::resource::Abilities;
 use castrum_provider::conformance::{Candidate, Ground, Opened, Outcome, Suite, Verdict};
-use castrum_provider::{Clock as _, Deadlines, Executable, Failure, FailureClass, Hello, ProcessProvider};
+use castrum_provider::{
+    Clock as _, Deadlines, Executable, Failure, FailureClass, Hello, ProcessProvider, ValidationRequest,
+};
 use castrum_provider_sim::World;
 use futures_util::future::join_all;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -81,7 +83,17 @@ fn place<'a>(
     world: &'a Arc<World>,
 ) -> Place<'a> {
     let (machines, former, listening) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-    Place { cluster, site, settings, machines, former, known: BTreeSet::new(), listening, world }
+    Place {
+        cluster,
+        site,
+        settings,
+        machines,
+        former,
+        known: BTreeSet::new(),
+        listening,
+        container_ranges: Vec::new(),
+        world,
+    }
 }
 
 fn refused(error: OpenError) -> Failure {
@@ -218,6 +230,10 @@ impl Candidate for Named {
 /// `castrum provider check`.
 pub(super) async fn check(args: &ProviderCheck, global: &Global) -> Result<u8, Fault> {
     let named = Named::of(args)?;
+    if args.blueprint.is_none() {
+        let request = ValidationRequest { settings: named.settings.clone(), zones: named.zones() };
+        super::validation::check_arguments(&named.name, &named.site, &request)?;
+    }
     let ground = Ground {
         site: named.site.clone(),
         clusters: [cluster_id()?, cluster_id()?],

@@ -112,6 +112,10 @@ fn take_in(context: &Context, about: &Backup, elsewhere: Option<File>) -> Result
 
 /// The backups, each of another component.
 fn find_all(args: &Restore, context: &Context) -> Result<Vec<Found>, Fault> {
+    if args.from.is_some() && args.backups.iter().all(|backup| is_path(backup)) {
+        let text = "`--from` has no effect, because every backup is given as the path of a file";
+        return Err(Fault::new(code::USAGE, text).hint("remove `--from`, or give the names of the backups"));
+    }
     let mut found: Vec<Found> = Vec::new();
     for backup in &args.backups {
         let (about, file) = find(backup, args, context)?;

@@ -1,7 +1,7 @@
 //! `plan`, `apply`, `destroy`: the commands that go through the loop.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -228,6 +228,7 @@ pub(super) async fn plan(args: &PlanArgs, global: &Global) -> Result<u8, Fault> 
     let lock = with_agent_here(&context, context.lock()?);
     let preview = preview(&context, lock.clone()).await?.trying_again(args.retry);
     context.refuse_renamed(lock.as_ref())?;
+    context.refuse_overlaps(&preview)?;
     preview.masters(lock.as_ref())?;
     warn_without_keyring(&context, &preview.observed)?;
     let forecast = preview.forecast()?;
@@ -316,6 +317,7 @@ pub(super) async fn carry_out(context: &Context, deed: Deed<'_>, global: &Global
     let lock = if next.is_some() { next.clone() } else { with_agent_here(context, context.lock()?) };
     let preview = preview(context, lock.clone()).await?.trying_again(retry);
     context.refuse_renamed(lock.as_ref())?;
+    context.refuse_overlaps(&preview)?;
     preview.masters(lock.as_ref())?;
     preview.refuse_without_masters(lock.as_ref())?;
     let forecast = preview.forecast()?;
@@ -545,8 +547,7 @@ pub(super) fn ask(question: &str, wanted: &str) -> Result<(), Fault> {
         return Err(Fault::new(code::USAGE, "there is no terminal to ask on")
             .hint("give `--yes` to go on without asking"));
     }
-    eprint!("{question}");
-    let _ = std::io::stderr().flush();
+    output::note(question);
     let mut answer = String::new();
     let read = std::io::stdin().read_line(&mut answer);
     if read.is_ok() && answer.trim() == wanted {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::fault::{Fault, code};
 use super::output;
+use crate::commands::validate::is_stream;
 use crate::project::{Project, write_whole};
 
 /// A plan kept in a file.
@@ -59,10 +60,11 @@ pub(super) fn keep(path: &Path, blueprint: &Path, kept: Kept) -> Result<(), Faul
 
 /// The blueprint that `file` is, or that the plan kept in `file` was made from.
 pub(super) fn saved_plan(file: &Path) -> Result<(PathBuf, Option<Kept>), Fault> {
-    let is_json = std::fs::File::open(file).is_ok_and(|mut open| {
-        let mut first = [0; 1];
-        std::io::Read::read_exact(&mut open, &mut first).is_ok() && first == *b"{"
-    });
+    let is_json = !is_stream(file)
+        && std::fs::File::open(file).is_ok_and(|mut open| {
+            let mut first = [0; 1];
+            std::io::Read::read_exact(&mut open, &mut first).is_ok() && first == *b"{"
+        });
     if !is_json {
         return Ok((file.to_owned(), None));
     }

@@ -9,6 +9,7 @@ use castrum_blueprints::desired::{existing_machines, former_machines, listening_
 use castrum_blueprints::document::{Code, Problem};
 use castrum_blueprints::lock::{Lock, LockedSite};
 use castrum_blueprints::names::{NodeName, SiteName};
+use castrum_blueprints::network::ContainerRange;
 use castrum_provider::{Observation, Provider};
 use castrum_provider_sim::World;
 
@@ -81,6 +82,7 @@ impl Context {
             former: former_machines(&self.blueprint, &lock.sites, name),
             known: lock.sites.get(name).into_iter().flat_map(|pinned| pinned.lent.keys()).map(path).collect(),
             listening: listening_ports(&self.blueprint, &self.stack, lock, name),
+            container_ranges: ContainerRange::all(&self.blueprint, &self.stack),
             world,
         };
         Ok(places::open(&site.provider, place).await?.provider)

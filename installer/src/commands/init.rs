@@ -20,12 +20,26 @@ pub fn init(name: &ClusterName, provider: &str) -> Result<String, NotAProvider> 
         "sim" => "simulated, for trying plans and forecasts",
         _ => "made by the executable `castrum-provider-NAME` beside `castrum` or on PATH",
     };
-    Ok(TEMPLATE
-        .replace("@groups@", groups)
+    // Nodes of `local` share this machine, so they have no size.
+    let groups = if provider == "local" { groups.replace(SIZE, "") } else { groups.to_owned() };
+    let template = if provider == "aws" { TEMPLATE.replace(SITE, AWS_SITE) } else { TEMPLATE.to_owned() };
+    Ok(template
+        .replace("@groups@", &groups)
         .replace("@about@", site)
         .replace("@provider@", provider)
         .replace("@name@", name.as_str()))
 }
+
+const SIZE: &str = "    # size: { cpus: 2, memory: 4GiB, disk: 20GiB }\n";
+const SITE: &str = "  here: { provider: @provider@ }\n";
+const AWS_SITE: &str = "  here:
+    provider: aws
+    settings:
+      region: eu-central-1
+      zones: [eu-central-1a, eu-central-1b]
+      # The address ranges that may administer the cluster. Put your own address here.
+      admin: [203.0.113.7/32]
+";
 
 const TEMPLATE: &str = "\
 # A blueprint: everything about one cluster. `castrum explain` tells what each field means, `castrum validate` checks

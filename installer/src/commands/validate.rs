@@ -20,6 +20,14 @@ pub struct ReadBlueprintError {
     source: io::Error,
 }
 
+/// Whether `path` is `-`, a file descriptor, a pipe or a device, and not a file in a directory.
+pub fn is_stream(path: &Path) -> bool {
+    let descriptors = ["/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd", "/proc/self/fd"];
+    path == Path::new("-")
+        || descriptors.iter().any(|prefix| path.starts_with(prefix))
+        || path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+}
+
 /// Reads the file at `path`, or standard input for `-`; of a file that is too large, one byte more than is allowed.
 pub fn read_blueprint(path: &Path) -> Result<Vec<u8>, ReadBlueprintError> {
     let read =

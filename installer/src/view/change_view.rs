@@ -61,7 +61,7 @@ fn lines_of(
     let mut nodes = nodes.peekable();
     let place = match nodes.peek() {
         None => format!("{} wherever it is", subject.trim_end_matches(" on")),
-        Some(_) => format!("{subject} {}", ranges(nodes, MOST)),
+        Some(_) => format!("{subject} {}", ranges(nodes, opts.limit(MOST))),
     };
     let line = format!("  {sign} {place}: {}", class(worst, undo));
     text.line(&paint(opts.color, tone, &wrap(&line, opts.width, 4)));
@@ -160,7 +160,7 @@ pub fn upgrade_text(moved: &Moved, (changes, proof): (Changes<'_>, &Proof), opts
         text.line(&wrap(&line, opts.width, 4));
     }
     if !moved.replaced.is_empty() {
-        let nodes = ranges(moved.replaced.iter().map(NodeName::as_str), MOST);
+        let nodes = ranges(moved.replaced.iter().map(NodeName::as_str), opts.limit(MOST));
         let line = format!("  machines that are replaced for that, masters first and one at a time: {nodes}");
         text.line(&wrap(&line, opts.width, 4));
     }

@@ -116,7 +116,7 @@ fn phase_tone(phase: Phase) -> Tone {
 }
 
 fn waiting(blocked: &[castrum_blueprints::plan::Blocked], at: Timestamp) -> String {
-    let waits = gathered(blocked);
+    let waits = gathered(blocked, 4);
     let Some(longest) = waits.first() else { return "waiting for nothing".to_owned() };
     let rest: usize = waits.iter().skip(1).map(|wait| wait.count).sum();
     let more = if rest > 0 { format!(" (and {rest} more wait)") } else { String::new() };

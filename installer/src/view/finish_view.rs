@@ -77,12 +77,12 @@ fn debts(text: &mut Text, debt: &[Debt], blueprint: Option<&str>, opts: &Opts) {
         return;
     }
     text.heading(opts.color, "Set aside");
-    for one in debt.iter().take(MOST) {
+    for one in debt.iter().take(opts.limit(MOST)) {
         let line = wrap(&format!("  ! {}", debt_sentence(one, opts)), opts.width, 4);
         text.line(&paint(opts.color, Tone::Bad, &line));
         text.line(&wrap(&format!("    hint: {}", hint(one, blueprint)), opts.width, 10));
     }
-    if debt.len() > MOST {
+    if debt.len() > opts.limit(MOST) {
         text.line(&format!("  ! and {} more", debt.len() - MOST));
     }
 }
@@ -95,7 +95,10 @@ fn recalls(text: &mut Text, events: &[Event], opts: &Opts) {
     });
     let recalled: Vec<&str> = recalled.collect();
     if !recalled.is_empty() {
-        let line = format!("  of the same batch, and told to go back as well: {}", ranges(recalled, MOST));
+        let line = format!(
+            "  of the same batch, and told to go back as well: {}",
+            ranges(recalled, opts.limit(MOST))
+        );
         text.line(&wrap(&line, opts.width, 4));
     }
 }

@@ -64,3 +64,10 @@ pub struct Opts {
     /// What time it is.
     pub now: Timestamp,
 }
+
+impl Opts {
+    /// How many items of a list to show: `on_terminal`, or all of them when the width is unlimited (a pipe or a file).
+    pub(crate) fn limit(&self, on_terminal: usize) -> usize {
+        if self.width == 0 { usize::MAX } else { on_terminal }
+    }
+}

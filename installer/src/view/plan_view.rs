@@ -74,7 +74,7 @@ fn blind_lines(text: &mut Text, observed: &Observed, opts: &Opts) {
         return;
     }
     text.heading(opts.color, "Not seen, and so not touched");
-    for blind in observed.blind.iter().take(MOST) {
+    for blind in observed.blind.iter().take(opts.limit(MOST)) {
         let what = blind.kind.map_or_else(|| "all of it".to_owned(), |kind| format!("every {kind}"));
         let line = format!("  ? site {}, {what}: {}", blind.site, clean(&blind.reason));
         text.line(&paint(opts.color, Tone::Bad, &wrap(&line, opts.width, 4)));
@@ -275,9 +275,9 @@ fn resource(ensure: &EnsureStep) -> (What, String) {
 }
 
 impl Line {
-    fn sentence(&self) -> String {
+    fn sentence(&self, opts: &Opts) -> String {
         let count = self.subjects.len();
-        let names = ranges(self.subjects.iter().map(String::as_str), 6);
+        let names = ranges(self.subjects.iter().map(String::as_str), opts.limit(6));
         let many = |one: &str| if count == 1 { one.to_owned() } else { counted(count, one) };
         match &self.what {
             What::Resource(place) if count == 1 => format!("{place}: {names}"),
@@ -317,7 +317,7 @@ impl Line {
             _ => Tone::Warn,
         };
         let reason = if self.reason.is_empty() { String::new() } else { format!(" -- {}", self.reason) };
-        let line = wrap(&format!("  {} {}{reason}", self.sign, self.sentence()), opts.width, 4);
+        let line = wrap(&format!("  {} {}{reason}", self.sign, self.sentence(opts)), opts.width, 4);
         text.line(&paint(opts.color, tone, &line));
     }
 }

@@ -79,6 +79,7 @@ pub(super) fn clock_lines(text: &mut Text, clocks: &[Lack], most: usize, opts: &
     if clocks.is_empty() {
         return;
     }
+    let most = opts.limit(most);
     text.heading(opts.color, "Clocks");
     for lack in clocks.iter().take(most) {
         let of = lack.peer.as_ref().map_or_else(String::new, |node| format!("{node}: "));

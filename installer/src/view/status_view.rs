@@ -44,7 +44,7 @@ pub fn status_text(world: &World<'_>, opts: &Opts) -> String {
 pub(super) fn trouble(text: &mut Text, world: &World<'_>, opts: &Opts) {
     if !world.observed.blind.is_empty() {
         text.heading(opts.color, "Not seen");
-        for blind in world.observed.blind.iter().take(MOST) {
+        for blind in world.observed.blind.iter().take(opts.limit(MOST)) {
             let what = blind.kind.map_or_else(String::new, |kind| format!(", every {kind}"));
             let reason = super::style::clean(&blind.reason);
             text.line(&wrap(&format!("  ? site {}{what}: {reason}", blind.site), opts.width, 4));
@@ -86,7 +86,7 @@ pub(super) fn nodes_table(all: &[NodeFacts<'_>], opts: &Opts) -> String {
     if all.is_empty() {
         return "  none is declared\n".to_owned();
     }
-    if all.len() <= LINES {
+    if all.len() <= opts.limit(LINES) {
         for facts in all {
             table.row(row(facts, opts));
         }
@@ -186,7 +186,7 @@ fn certificates(text: &mut Text, all: &[NodeFacts<'_>], opts: &Opts) {
         return;
     }
     text.heading(opts.color, "Certificates");
-    for facts in soon.iter().take(MOST) {
+    for facts in soon.iter().take(opts.limit(MOST)) {
         let Some((what, validity)) = facts.first_to_expire() else { continue };
         let how = match validity.expiry(opts.now) {
             Expiry::Past => "has ended".to_owned(),
@@ -195,7 +195,7 @@ fn certificates(text: &mut Text, all: &[NodeFacts<'_>], opts: &Opts) {
         let line = format!("  ! {}: the certificate for {} {how}", facts.name, what.as_str());
         text.line(&paint(opts.color, expiry_tone(validity, opts.now), &wrap(&line, opts.width, 4)));
     }
-    if soon.len() > MOST {
+    if soon.len() > opts.limit(MOST) {
         text.line(&format!("  ! and of {}", counted(soon.len() - MOST, "more node")));
     }
     let authority = soon.iter().filter_map(|facts| facts.first_to_expire());
@@ -280,7 +280,7 @@ pub(super) fn category(world: &World<'_>, name: &ComponentName) -> String {
 /// How the cluster is, as data.
 pub fn status_json(world: &World<'_>, now: Timestamp) -> Value {
     let all = nodes(world, now);
-    let waits: Vec<Value> = gathered(&world.plan.blocked)
+    let waits: Vec<Value> = gathered(&world.plan.blocked, usize::MAX)
         .into_iter()
         .map(|wait| {
             json!({

@@ -85,24 +85,35 @@ pub(crate) fn width_of(text: &str) -> usize {
     text.chars().map(columns).sum()
 }
 
-/// `text` cut to `width` columns; what is cut is marked. 0: not cut.
+/// `text` shortened to `width` columns by dropping whole words, marked with `…`. A width of 0 keeps everything.
 pub(crate) fn fit(text: &str, width: usize) -> String {
     if width == 0 || width_of(text) <= width {
         return text.to_owned();
     }
-    let (mut out, mut used) = (String::new(), 0);
-    for char in text.chars() {
-        used += columns(char);
-        if used > width - 1 {
+    let mut out = String::new();
+    for word in words(text) {
+        if width_of(&out) + width_of(word) + 2 > width {
             break;
         }
-        out.push(char);
+        out.push_str(word);
+        out.push(' ');
     }
     out.push('…');
     out
 }
 
+/// Splits `text` at spaces. A span in backticks, such as a command to copy, stays in one piece.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    let balanced = text.matches('`').count().is_multiple_of(2);
+    let mut quoted = false;
+    text.split(move |char| {
+        quoted ^= balanced && char == '`';
+        char == ' ' && !quoted
+    })
+}
+
 /// `text` in lines of at most `width` columns; all but the first begin with `indent` spaces.
+/// A word that is longer than a line overflows it.
 pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
     let room = width.max(indent + 20);
     if width == 0 || width_of(text) <= width {
@@ -111,9 +122,8 @@ pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
     let trimmed = text.trim_start();
     let lead = text.len() - trimmed.len();
     let (mut out, mut used) = (" ".repeat(lead), lead);
-    for (at, word) in trimmed.split(' ').enumerate() {
-        let word = fit(word, room - indent);
-        let size = width_of(&word);
+    for (at, word) in words(trimmed).enumerate() {
+        let size = width_of(word);
         if at > 0 && used + 1 + size > room {
             out.truncate(out.trim_end().len());
             out.push('\n');
@@ -124,7 +134,7 @@ pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
             used += 1;
         }
         used += size;
-        out.push_str(&word);
+        out.push_str(word);
     }
     out
 }

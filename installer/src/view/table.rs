@@ -1,7 +1,7 @@
-//! Tables with aligned columns, which shrink to the width that there is.
+//! Tables with aligned columns. Cells are never truncated: a narrow terminal drops optional columns, then wraps.
 
 use super::Opts;
-use super::style::{Text, Tone, clean, fit, paint, width_of};
+use super::style::{Text, Tone, clean, paint, width_of};
 
 /// One field of a table.
 #[derive(Debug, Clone)]
@@ -55,14 +55,13 @@ impl Table {
     pub(crate) fn render(&self, opts: &Opts) -> String {
         let natural = self.natural();
         let mut shown: Vec<usize> = (0..self.heads.len()).collect();
-        let mut widths = fitted(&natural, &shown, opts.width);
-        let mut spare = self.spare.iter();
-        // What is short by nature and is cut all the same cannot be read.
-        while shown.iter().zip(&widths).any(|(at, width)| *width < natural[*at].min(READABLE)) {
-            let Some(head) = spare.next() else { break };
+        for head in &self.spare {
+            if opts.width == 0 || needed_width(&natural, &shown) <= opts.width {
+                break;
+            }
             shown.retain(|at| self.heads[*at] != *head);
-            widths = fitted(&natural, &shown, opts.width);
         }
+        let widths: Vec<usize> = shown.iter().map(|at| natural[*at]).collect();
         let mut text = Text::default();
         let heads: Vec<Cell> = self.heads.iter().map(|head| toned(Tone::Dim, head)).collect();
         for row in std::iter::once(&heads).chain(&self.rows) {
@@ -84,31 +83,20 @@ impl Table {
     }
 }
 
-/// A column that is as wide as this can be read though it is cut.
-const READABLE: usize = 10;
+/// The width reserved for the last column. It holds messages of any length, which the terminal wraps.
+const LAST_COLUMN: usize = 10;
 
-/// The widest column gives way first; names in the first column give way last.
-fn fitted(natural: &[usize], shown: &[usize], room: usize) -> Vec<usize> {
-    let mut widths: Vec<usize> = shown.iter().map(|at| natural[*at]).collect();
-    let gaps = GAP * widths.len().saturating_sub(1);
-    while room > 0 && widths.iter().sum::<usize>() + gaps > room {
-        let rank = |(at, width): &(usize, usize)| if *at == 0 && *width <= 16 { *width / 4 } else { *width };
-        let widest = widths.iter().copied().enumerate().max_by_key(rank);
-        match widest {
-            Some((at, width)) if width > 1 => widths[at] = width - 1,
-            _ => break,
-        }
-    }
-    widths
+fn needed_width(natural: &[usize], shown: &[usize]) -> usize {
+    let Some((last, others)) = shown.split_last() else { return 0 };
+    others.iter().map(|at| natural[*at] + GAP).sum::<usize>() + natural[*last].min(LAST_COLUMN)
 }
 
 fn line(row: &[&Cell], widths: &[usize], color: bool) -> String {
     let mut out = String::new();
     for (at, (cell, width)) in row.iter().zip(widths).enumerate() {
-        let text = fit(&cell.text, *width);
-        out.push_str(&paint(color, cell.tone, &text));
+        out.push_str(&paint(color, cell.tone, &cell.text));
         if at + 1 < row.len() {
-            out.push_str(&" ".repeat(width.saturating_sub(width_of(&text)) + GAP));
+            out.push_str(&" ".repeat(width.saturating_sub(width_of(&cell.text)) + GAP));
         }
     }
     out

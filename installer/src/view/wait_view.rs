@@ -61,10 +61,10 @@ pub fn waits_text(world: &World<'_>, question: Question<'_>, opts: &Opts) -> Str
         let of = question.about.map_or_else(String::new, |about| format!(" of `{}`", clean(about)));
         text.line(&format!("Nothing{of} waits."));
     }
-    for (blocked, outlook) in waits.iter().take(MOST) {
+    for (blocked, outlook) in waits.iter().take(opts.limit(MOST)) {
         one(&mut text, (blocked, outlook), question, opts);
     }
-    if waits.len() > MOST {
+    if waits.len() > opts.limit(MOST) {
         let rest = counted(waits.len() - MOST, "more wait");
         text.line(&format!("\nand {rest}; `castrum explain wait NODE` shows those of one node"));
     }

@@ -26,7 +26,7 @@ pub(crate) struct Wait {
 const NODE: &str = "\u{1}";
 
 /// The waits, those alike taken together, the longest first.
-pub(crate) fn gathered(blocked: &[Blocked]) -> Vec<Wait> {
+pub(crate) fn gathered(blocked: &[Blocked], most_names: usize) -> Vec<Wait> {
     let mut alike: BTreeMap<(bool, String, String), Vec<&Blocked>> = BTreeMap::new();
     for one in blocked {
         let general = |text: &str| match &one.node {
@@ -37,15 +37,15 @@ pub(crate) fn gathered(blocked: &[Blocked]) -> Vec<Wait> {
     }
     let mut waits: Vec<Wait> = alike
         .into_iter()
-        .map(|((by_debt, subject, waits_for), all)| gather(&subject, &waits_for, &all, by_debt))
+        .map(|((by_debt, subject, waits_for), all)| gather(&subject, &waits_for, &all, by_debt, most_names))
         .collect();
     waits.sort_by(|a, b| (a.by_debt, a.since, &a.subject).cmp(&(b.by_debt, b.since, &b.subject)));
     waits
 }
 
-fn gather(subject: &str, waits_for: &str, all: &[&Blocked], by_debt: bool) -> Wait {
+fn gather(subject: &str, waits_for: &str, all: &[&Blocked], by_debt: bool, most_names: usize) -> Wait {
     let longest = all.iter().min_by_key(|one| one.since).expect("a group has a member");
-    let names = ranges(all.iter().filter_map(|one| one.node.as_ref()).map(NodeName::as_str), 4);
+    let names = ranges(all.iter().filter_map(|one| one.node.as_ref()).map(NodeName::as_str), most_names);
     let many = all.len() > 1;
     let last_seen = match &longest.node {
         Some(node) if many && !longest.last_seen.contains(node.as_str()) => {
@@ -98,7 +98,7 @@ impl Wait {
 
 /// Lines of the first `most` waits; the others are counted.
 pub(crate) fn wait_lines(text: &mut Text, blocked: &[Blocked], most: usize, opts: &Opts) {
-    let waits = gathered(blocked);
+    let (waits, most) = (gathered(blocked, opts.limit(4)), opts.limit(most));
     for wait in waits.iter().take(most) {
         let tone = if wait.by_debt { Tone::Dim } else { Tone::Warn };
         let line = wrap(&format!("  . {}", wait.sentence(opts.now)), opts.width, 4);
@@ -112,6 +112,7 @@ pub(crate) fn wait_lines(text: &mut Text, blocked: &[Blocked], most: usize, opts
 
 /// Lines of the first `most` debts; the others are counted.
 pub(crate) fn debt_lines(text: &mut Text, debt: &[Debt], most: usize, opts: &Opts) {
+    let most = opts.limit(most);
     for one in debt.iter().take(most) {
         text.line(&paint(
             opts.color,

@@ -28,6 +28,7 @@ mod rules;
 mod settings;
 mod subnet;
 mod types;
+mod validate;
 mod volume;
 
 use std::process::ExitCode;
@@ -35,5 +36,6 @@ use std::process::ExitCode;
 use castrum_provider::About;
 
 fn main() -> ExitCode {
-    castrum_provider::run(About { name: "aws", version: env!("CARGO_PKG_VERSION") }, provider::open)
+    let about = About { name: "aws", version: env!("CARGO_PKG_VERSION"), validate: validate::validate };
+    castrum_provider::run(about, provider::open)
 }

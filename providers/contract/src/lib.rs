@@ -14,6 +14,7 @@ mod lines;
 mod process;
 mod resource;
 mod serve;
+mod validation;
 mod veil;
 mod wire;
 
@@ -34,6 +35,7 @@ pub use resource::{
     PowerState, Removed, ResourceSeen, ResourceSpec, SubnetSpec, VolumeSpec, Wanted, Zone,
 };
 pub use serve::{About, ServeError, run, serve};
+pub use validation::{Validation, ValidationRequest, validate};
 pub use wire::{CONTRACT_VERSION, Hello};
 
 /// One site of one cluster, as a provider serves it.

@@ -23,7 +23,7 @@ use crate::lines::{LINE_LIMIT, LineError, next_line, write_lines};
 use crate::wire::{
     self, CONTRACT_VERSION, Hello, Verb, Welcome, WireAbilities, WireObservation, WireWanted, place_of,
 };
-use crate::{Failure, FailureClass, Images, Power, Provider};
+use crate::{Failure, FailureClass, Images, Power, Provider, Validation, ValidationRequest};
 
 /// Who serves.
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +32,8 @@ pub struct About {
     pub name: &'static str,
     /// Its own version.
     pub version: &'static str,
+    /// Checks a site's settings without credentials or network access.
+    pub validate: fn(&ValidationRequest) -> Validation,
 }
 
 /// Why serving ended early.
@@ -113,7 +115,14 @@ where
 {
     let Some(first) = next_line(&mut reader, &mut Vec::new(), LINE_LIMIT).await? else { return Ok(()) };
     let begun = match read_hello(&first)? {
-        hello if hello.contract == CONTRACT_VERSION => make(hello).await,
+        hello if hello.contract == CONTRACT_VERSION => {
+            if let Some(zones) = wire::zones_to_validate(&first) {
+                let request = ValidationRequest { settings: hello.settings, zones };
+                let _ = outbox.send(wire::validated(&(about.validate)(&request)));
+                return Ok(());
+            }
+            make(hello).await
+        }
         hello => Err(other_version(about, hello.contract)),
     };
     let provider = match begun {

@@ -198,6 +198,23 @@ pub(crate) fn hello(hello: &Hello) -> String {
     line("hello", hello)
 }
 
+/// A `hello` that asks for validation only.
+pub(crate) fn validate(hello: &Hello, zones: &[String]) -> String {
+    let mut body = serde_json::to_value(hello).unwrap_or_default();
+    body["validate"] = json!({ "zones": zones });
+    line("hello", body)
+}
+
+pub(crate) fn validated(validation: &crate::Validation) -> String {
+    line("validated", validation)
+}
+
+/// The zones in a `hello` line that asks for validation only; `None` for any other line.
+pub(crate) fn zones_to_validate(line: &[u8]) -> Option<Vec<String>> {
+    let hello: Value = serde_json::from_slice(line).ok()?;
+    Some(Vec::deserialize(&hello.get("validate")?["zones"]).unwrap_or_default())
+}
+
 pub(crate) fn welcome(welcome: &Welcome) -> String {
     line("hello", welcome)
 }

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use castrum_blueprints::names::{ClusterId, ResourceKind, ResourcePath};
+use castrum_blueprints::settings::SettingProblem;
 use castrum_provider::{
     Abilities, About, Deadlines, Ensured, Executable, Failure, FailureClass, Hello, Observation,
-    ProcessProvider, Provider, Removed, Wanted,
+    ProcessProvider, Provider, Removed, Validation, ValidationRequest, Wanted,
 };
 
 /// Set for the program that is to be the provider.
@@ -53,13 +54,14 @@ impl Provider for Empty {
 
 fn main() -> ExitCode {
     if std::env::var_os(TASK).is_some() {
-        let about = About { name: "empty", version: "3" };
+        let about = About { name: "empty", version: "3", validate: reject_every_setting };
         return castrum_provider::run(about, async |_: Hello| Ok(Empty));
     }
-    let tests: [(&str, fn()); 4] = [
+    let tests: [(&str, fn()); 5] = [
         ("a_program_serves_and_ends", a_program_serves_and_ends),
         ("a_program_that_is_being_written_is_waited_for", a_program_that_is_being_written_is_waited_for),
         ("the_end_of_the_input_is_the_end_of_the_program", the_end_of_the_input_is_the_end_of_the_program),
+        ("settings_are_validated_by_the_executable", settings_are_validated_by_the_executable),
         ("what_opens_the_keyring_is_kept_back", what_opens_the_keyring_is_kept_back),
     ];
     let wanted: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
@@ -88,6 +90,19 @@ fn provider(folder: &tempfile::TempDir) -> Executable {
     std::fs::write(&path, format!("#!/bin/sh\n{TASK}=1 exec '{}'\n", program.display())).expect("written");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("executable");
     Executable::all(&[folder.path().to_owned()]).remove("empty").expect("it is found")
+}
+
+fn reject_every_setting(request: &ValidationRequest) -> Validation {
+    let problems = SettingProblem::unknown(&request.zones.join("+"), &request.settings, &[]);
+    Validation { problems, default_pool: Some("10.0.0.0/8".to_owned()) }
+}
+
+fn settings_are_validated_by_the_executable() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let settings = [("bastion".to_owned(), "jump".into())].into();
+    let request = ValidationRequest { settings, zones: vec!["a".to_owned(), "b".to_owned()] };
+    let validation = run(castrum_provider::validate(&provider(&folder), &hello().site, &request));
+    assert_eq!(validation, Ok(reject_every_setting(&request)));
 }
 
 fn a_program_serves_and_ends() {

@@ -30,9 +30,18 @@ mod sys;
 
 use std::path::PathBuf;
 
+use castrum_blueprints::settings::{SettingProblem, check_prefix};
+use castrum_provider::{Validation, ValidationRequest};
 pub use init::maybe_run_node_init;
 pub use observe::leftovers;
 pub use provider::Local;
+
+/// Checks the settings of a `local` site. The only setting is `cidr`.
+pub fn validate(request: &ValidationRequest) -> Validation {
+    let mut problems = SettingProblem::unknown("provider `local`", &request.settings, &["cidr"]);
+    problems.extend(request.settings.get("cidr").and_then(|cidr| check_prefix("cidr", cidr, 9..=24)));
+    Validation { problems, default_pool: Some("10.0.0.0/8".to_owned()) }
+}
 
 /// Where this provider keeps things on this machine, and what it launches nodes with.
 #[derive(Debug, Clone)]

@@ -32,7 +32,7 @@ mod world;
 pub use audit::{Audit, Happened, Happening, Joining};
 pub use clock::{EPOCH, runtime};
 pub use file::WorldError;
-pub use settings::{Component, Faults, Lane, Latencies, Limit, Range, Settings, SettingsError};
+pub use settings::{Component, Faults, Lane, Latencies, Limit, Range, Settings, SettingsError, validate};
 pub use site::{Sim, SimError};
 pub use trouble::Trouble;
 pub use world::World;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_blueprints::names::{Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_blueprints::network::Ipv4Net;
 use castrum_blueprints::resource::{MachineSeen, PowerState, ResourceSeen};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,8 @@ pub(crate) struct Place {
 struct Numbers {
     site: u32,
     next_host: u32,
+    /// The first address of the site's `cidr`, if it has one.
+    base: Option<Ipv4Addr>,
 }
 
 /// One resource.
@@ -62,9 +65,10 @@ pub(crate) struct Create<'a> {
 const HOSTS: u32 = 1 << 20;
 
 impl Place {
-    pub(crate) fn add_site(&mut self, site: &SiteName) {
+    pub(crate) fn add_site(&mut self, site: &SiteName, cidr: Option<Ipv4Net>) {
         let number = u32::try_from(self.sites.len()).unwrap_or(u32::MAX);
-        self.sites.entry(site.clone()).or_insert(Numbers { site: number % 16, next_host: 16 });
+        let new = Numbers { site: number % 16, next_host: 16, base: None };
+        self.sites.entry(site.clone()).or_insert(new).base = cidr.map(|cidr| cidr.network());
     }
 
     pub(crate) fn find(&self, path: &ResourcePath) -> Option<&Resource> {
@@ -89,11 +93,15 @@ impl Place {
         self.made += 1;
         let id = format!("{}-{:08x}", create.path.kind, self.made);
         let machine = (create.path.kind == ResourceKind::Machine).then(|| {
-            let numbers =
-                self.sites.entry(create.path.site.clone()).or_insert(Numbers { site: 0, next_host: 16 });
-            let host = numbers.site * HOSTS + numbers.next_host;
+            let numbers = self.sites.entry(create.path.site.clone()).or_insert(Numbers {
+                site: 0,
+                next_host: 16,
+                base: None,
+            });
+            let base = numbers.base.map_or((10 << 24) + numbers.site * HOSTS, Ipv4Addr::to_bits);
+            let host = base + numbers.next_host;
             numbers.next_host = (numbers.next_host + 1) % HOSTS;
-            let address = IpAddr::V4(Ipv4Addr::from_bits((10 << 24) + host));
+            let address = IpAddr::V4(Ipv4Addr::from_bits(host));
             Machine { address, power: PowerState::On, created_at: create.now }
         });
         let Create { key, spec, needs, ready_at, .. } = create;

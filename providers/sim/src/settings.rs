@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_blueprints::change::Property;
 use castrum_blueprints::names::{ComponentName, NodeName};
+use castrum_blueprints::network::{Ipv4Net, parse_cidr};
+use castrum_blueprints::settings::{SettingProblem, check_prefix};
+use castrum_provider::{Validation, ValidationRequest};
 use serde_json::Value;
 
 pub use crate::bucket::{Lane, Limit};
@@ -48,6 +51,8 @@ pub struct Settings {
     pub cloud: bool,
     /// The file that the world is kept in between processes; `None`: it ends with this one.
     pub state: Option<String>,
+    /// The range that machine addresses start in. `None`: a part of 10.0.0.0/8.
+    pub cidr: Option<Ipv4Net>,
     /// How long things take.
     pub latency: Latencies,
     /// How many calls the place takes; `None`: any number.
@@ -233,7 +238,8 @@ impl Settings {
     pub fn read(settings: &BTreeMap<String, Value>) -> Result<Self, SettingsError> {
         let findings = RefCell::new(Vec::new());
         let read = read_all(&mut Reader::top(settings, &findings));
-        let mut findings = findings.into_inner();
+        let mut findings: Vec<String> =
+            findings.into_inner().into_iter().map(|found| found.message).collect();
         findings.sort();
         if findings.is_empty() { Ok(read) } else { Err(SettingsError { findings }) }
     }
@@ -262,10 +268,25 @@ impl Settings {
     }
 }
 
+/// Checks the settings of a `sim` site.
+pub fn validate(request: &ValidationRequest) -> Validation {
+    let findings = RefCell::new(Vec::new());
+    let settings = read_all(&mut Reader::top(&request.settings, &findings));
+    let mut problems = findings.into_inner();
+    problems.extend(request.settings.get("cidr").and_then(|cidr| check_prefix("cidr", cidr, 8..=24)));
+    for name in ["zones", "gateways"] {
+        if request.settings.contains_key(name) && !settings.cloud {
+            let message = format!("`{name}` has no effect on a simulated site without subnets");
+            problems.push(SettingProblem::new(name, message, "remove it, or add `cloud: true`"));
+        }
+    }
+    Validation { problems, default_pool: None }
+}
+
 fn read_all(top: &mut Reader<'_>) -> Settings {
     let known = Settings::default();
     // These are read by whoever resolves the blueprint.
-    for key in ["cidr", "zones", "gateways"] {
+    for key in ["zones", "gateways"] {
         let _ = top.take(key);
     }
     let component = top
@@ -282,6 +303,7 @@ fn read_all(top: &mut Reader<'_>) -> Settings {
         fixed: top.list("fixed"),
         cloud: top.flag("cloud").unwrap_or(known.cloud),
         state: top.text("state"),
+        cidr: top.take("cidr").and_then(Value::as_str).and_then(parse_cidr),
         latency: read_latency(top),
         bucket: top.within("bucket").and_then(|mut r| read_bucket(&mut r)),
         buckets: top.within("buckets").map_or(known.buckets, |mut r| read_buckets(&mut r)),

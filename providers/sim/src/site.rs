@@ -65,7 +65,7 @@ impl Sim {
                 settings.buckets.iter().map(|(lane, limit)| (*lane, Bucket::new(*limit, state.time)));
             let rules = Rules { settings: Arc::clone(&settings), dice, bucket, buckets: buckets.collect() };
             state.sites.insert(site.clone(), rules);
-            state.place.add_site(&site);
+            state.place.add_site(&site, settings.cidr);
             resume(state, &site);
         });
         Ok(Self { world: Arc::clone(world), site, settings, dice })

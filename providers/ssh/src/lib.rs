@@ -8,4 +8,4 @@ mod provider;
 pub mod transport;
 
 pub use machine::SshOptions;
-pub use provider::{Ssh, machines_of};
+pub use provider::{Ssh, machines_of, validate};

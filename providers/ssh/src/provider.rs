@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use castrum_blueprints::blueprint::{ExistingMachine, Port};
 use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_blueprints::network::ContainerRange;
+use castrum_blueprints::settings::SettingProblem;
 use castrum_provider::{
     Abilities, Change, Ensured, Failure, FailureClass, MachineSeen, MachineSpec, Observation, PowerState,
-    Provider, Removed, ResourceSeen, ResourceSpec, Wanted, now,
+    Provider, Removed, ResourceSeen, ResourceSpec, Validation, ValidationRequest, Wanted, now,
 };
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
@@ -30,7 +32,16 @@ pub struct Ssh {
     /// Those that are nodes already: one of them that is dark keeps nobody from anything.
     known: BTreeSet<ResourcePath>,
     listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
+    container_ranges: Vec<ContainerRange>,
     options: SshOptions,
+}
+
+/// Checks the settings of an `ssh` site. The provider has none.
+pub fn validate(request: &ValidationRequest) -> Validation {
+    let hint = "remove it; set connection options under `machines` or in `~/.ssh/config` (`ProxyJump` for a bastion)";
+    let unknown = SettingProblem::unknown("provider `ssh`", &request.settings, &[]).into_iter();
+    let problems = unknown.map(|problem| SettingProblem { hint: Some(hint.to_owned()), ..problem }).collect();
+    Validation { problems, default_pool: None }
 }
 
 /// The machines that `resources` declare in `site`.
@@ -57,7 +68,7 @@ impl Ssh {
         options: SshOptions,
     ) -> Self {
         let (former, known, listening) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self { cluster, machines, former, known, listening, options }
+        Self { cluster, machines, former, known, listening, container_ranges: Vec::new(), options }
     }
 
     /// With machines that are declared no more: they are looked at and released, and asked for nothing else.
@@ -76,6 +87,20 @@ impl Ssh {
     #[must_use]
     pub fn listening(self, listening: BTreeMap<ResourcePath, BTreeSet<Port>>) -> Self {
         Self { listening, ..self }
+    }
+
+    /// With the stack's container ranges. `preflight` rejects a machine whose address is in one.
+    #[must_use]
+    pub fn container_ranges(self, container_ranges: Vec<ContainerRange>) -> Self {
+        Self { container_ranges, ..self }
+    }
+
+    /// The address of a machine that is listed by name is only known after connecting to it.
+    fn address_conflict(&self, machine: &ExistingMachine, said: &Said) -> Option<Failure> {
+        let address = said.own_address?;
+        let range = self.container_ranges.iter().find(|range| range.contains(address))?;
+        let message = format!("the address {address} of machine `{}` is in {range}", machine.address);
+        Some(Failure::new(FailureClass::Unsupported, message).with_hint(range.hint()))
     }
 
     /// Looks whose each machine is, also of those that are declared no more.
@@ -231,7 +256,10 @@ impl Provider for Ssh {
             .flat_map(|(path, machine, said)| match said {
                 Err(_) if self.known.contains(path) => Vec::new(),
                 Err(failure) => vec![failure],
-                Ok(said) => said.text.lines().map(|lack| lacking(machine, lack)).collect(),
+                Ok(said) => {
+                    let lacks = said.text.lines().map(|lack| lacking(machine, lack));
+                    lacks.chain(self.address_conflict(machine, &said)).collect()
+                }
             })
             .collect()
     }

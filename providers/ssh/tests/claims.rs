@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 
 use castrum_blueprints::blueprint::{ExistingMachine, Port, Protocol, Size};
 use castrum_blueprints::names::{ClusterId, ResourcePath, Role};
+use castrum_blueprints::network::ContainerRange;
+use castrum_blueprints::stack::Stack;
+use castrum_blueprints::{check, document, stacks};
 use castrum_provider::{
     Attachments, Change, FailureClass, MachineSpec, PowerState, Provider, Removed, ResourceSpec, Wanted,
 };
@@ -296,6 +299,34 @@ async fn preflight_wants_ports_to_be_free_where_nothing_of_ours_runs_yet() {
     ssh.ensure(&wanted[0]).await.unwrap();
     assert_eq!(about_ports(ssh.preflight().await), Vec::<String>::new(), "on our own machine it is ours");
     ssh.remove(&path(1)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() {
+    let mut server = Server::with(&Setup { own_network: true, ..Setup::default() });
+    server.link_from_here();
+    let blueprint = format!(
+        "{{ apiVersion: castrum/v1, name: a, sites: {{ s: {{ provider: sim }} }}, groups: {{ m: {{ role: master }} }}, \
+         stack: {{ settings: {{ docker: {{ bridge: {}/24 }} }} }} }}",
+        server.address
+    );
+    let blueprint = check::check(&document::read("test", blueprint.as_bytes())).unwrap().blueprint;
+    let stack = Stack::read(&stacks::files("swarm").unwrap()).unwrap();
+    let config = format!("Host named\n HostName {}\n", server.address);
+    let config = ClientConfig::parse(&config, Path::new("/nonexistent"), "root").unwrap();
+    let named = ExistingMachine { address: "named".to_owned(), ..machine(&server) };
+    let ssh = Ssh::new(
+        ClusterId::from_bytes(OURS),
+        [(path(1), named)].into(),
+        SshOptions::new(config, Auth::default()),
+    );
+    let findings = ssh.container_ranges(ContainerRange::all(&blueprint, &stack)).preflight().await;
+    let expected = format!("the address {} of machine `named` is in the container range", server.address);
+    let conflict = findings.iter().find(|finding| finding.message.starts_with(&expected));
+    assert!(
+        conflict.is_some_and(|found| found.message.contains("stack.settings.docker.bridge")),
+        "{findings:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

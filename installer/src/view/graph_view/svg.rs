@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::{Graph, Vertex, xml};
-use crate::view::style::{fit, width_of};
+use crate::view::style::width_of;
 
 const BOX_HEIGHT: u64 = 40;
 const ROW: u64 = 92;
@@ -72,7 +72,7 @@ fn boxed(out: &mut String, vertex: &Vertex, place: Place) {
     let Place { x, y, width } = place;
     let radius = if vertex.kind == "component" { 10 } else { 2 };
     let middle = x + width / 2;
-    let (label, detail) = (xml(&fit(&vertex.label, 48)), xml(&fit(&vertex.detail, 52)));
+    let (label, detail) = (xml(&vertex.label), xml(&vertex.detail));
     let _ = writeln!(
         out,
         "<g><title>{}: {}, {}</title><rect class=\"box {}\" x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{BOX_HEIGHT}\" rx=\"{radius}\"/>\
@@ -88,7 +88,7 @@ fn boxed(out: &mut String, vertex: &Vertex, place: Place) {
 }
 
 fn box_width(vertex: &Vertex) -> u64 {
-    let letters = width_of(&fit(&vertex.label, 48)).max(width_of(&fit(&vertex.detail, 52)));
+    let letters = width_of(&vertex.label).max(width_of(&vertex.detail));
     (letters as u64 * 7 + 18).max(70)
 }
 

@@ -11,7 +11,7 @@ use castrum_blueprints::status::Phase;
 use super::area::AreaLine;
 use crate::view::Opts;
 use crate::view::names::node_in;
-use crate::view::style::{Tone, bytes, clean, counted, duration, fit};
+use crate::view::style::{Tone, bytes, clean, counted, duration};
 use crate::view::waits::{gathered, wait_lines};
 
 /// How many waits and transfers are shown at once.
@@ -174,7 +174,7 @@ impl State {
         let mut lines: Vec<AreaLine> = vec![(Tone::Bold, self.summary())];
         let transfers = self.transfers.iter().take(TRANSFERS);
         lines.extend(transfers.map(|(id, transfer)| (Tone::Change, transfer.line(id, width, self.now))));
-        let waits = gathered(&self.blocked);
+        let waits = gathered(&self.blocked, 4);
         for wait in waits.iter().filter(|wait| !wait.by_debt).take(WAITS) {
             lines.push((Tone::Warn, format!(". {}", wait.sentence(self.now))));
         }
@@ -194,7 +194,8 @@ impl State {
         for (id, transfer) in self.transfers.iter().take(TRANSFERS) {
             text.line(&format!("  {}", transfer.line(id, 100, self.now)));
         }
-        wait_lines(&mut text, &self.blocked, WAITS, opts);
+        // The heartbeat repeats, so it stays a summary even in a log of unlimited width.
+        wait_lines(&mut text, &self.blocked, WAITS, &Opts { width: opts.limit(opts.width), ..*opts });
         text.0
     }
 }
@@ -207,7 +208,7 @@ impl Transfer {
         let full = usize::try_from(full).unwrap_or(cells).min(cells);
         let percent = u128::from(self.done) * 100 / u128::from(self.total.max(1));
         let bar = format!("{}{}", "#".repeat(full), ".".repeat(cells - full));
-        let mut line = format!("{} [{bar}] {percent}%", fit(&clean(id), 28));
+        let mut line = format!("{} [{bar}] {percent}%", clean(id));
         let ms = now.since(self.began);
         if width >= 60 {
             let _ = write!(line, ", {} of {}", bytes(self.done), bytes(self.total));

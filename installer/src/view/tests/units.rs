@@ -4,6 +4,7 @@ use castrum_blueprints::names::Timestamp;
 
 use crate::view::names::{natural, node_in, ranges};
 use crate::view::style::{age, bytes, clean, duration, fit, shell_word, utc, width_of, wrap};
+use crate::view::table::{Table, cell};
 
 #[test]
 fn lengths_of_time() {
@@ -73,8 +74,22 @@ fn text_keeps_to_its_width() {
         );
     }
     assert_eq!(wrap(text, 0, 4), text);
-    assert_eq!(fit("日本語", 5), "日本…");
+    assert_eq!(fit("日本 語語語", 7), "日本 …");
     assert_eq!(fit("abc", 1), "…");
+}
+
+#[test]
+fn identifiers_and_commands_are_never_split_or_truncated() {
+    let (path, command) =
+        ("/srv/clusters/production/backups/etcd.backup", "`castrum node ssh masters-1 -f a.yaml`");
+    let wrapped = wrap(&format!("see {path} and run {command}, then apply"), 24, 2);
+    assert!(wrapped.contains(path) && wrapped.contains(command), "{wrapped}");
+    assert_eq!(fit("waits for 10.199.150.10", 18), "waits for …");
+    let mut table = Table::new(&["NAME", "SIZE", "ADDRESS"]).spare(&["SIZE"]);
+    table.row([cell(path), cell("1 KiB"), cell("10.199.150.10")]);
+    let row = |width| table.render(&super::world::opts(width)).lines().last().unwrap().to_owned();
+    assert_eq!(row(40), format!("{path}  10.199.150.10"));
+    assert_eq!(row(0), format!("{path}  1 KiB  10.199.150.10"));
 }
 
 #[test]

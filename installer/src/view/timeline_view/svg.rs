@@ -9,7 +9,7 @@ use castrum_blueprints::status::Phase;
 use super::{Close, Kind, Lane, Span, Timeline};
 use crate::view::graph_view::xml;
 use crate::view::names::natural;
-use crate::view::style::{duration, fit, utc};
+use crate::view::style::{duration, utc, width_of};
 
 /// With more nodes than this, components share their node's row.
 const DETAILED: usize = 20;
@@ -206,7 +206,12 @@ fn x(timeline: &Timeline, at: Timestamp) -> u64 {
 
 fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
     let (at, class) = if row.indent { (28, " class=\"dim\"") } else { (12, "") };
-    let _ = writeln!(out, "<text{class} x=\"{at}\" y=\"{}\">{}</text>", y + 12, xml(&fit(&row.label, 26)));
+    let squeeze = if width_of(&row.label) > 26 {
+        format!(" textLength=\"{}\" lengthAdjust=\"spacingAndGlyphs\"", LEFT - at - 4)
+    } else {
+        String::new()
+    };
+    let _ = writeln!(out, "<text{class}{squeeze} x=\"{at}\" y=\"{}\">{}</text>", y + 12, xml(&row.label));
     for bar in &row.bars {
         let (from, to) = (x(timeline, bar.from), x(timeline, bar.to));
         let open = if bar.open { " open" } else { "" };

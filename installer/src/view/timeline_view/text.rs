@@ -8,7 +8,7 @@ use castrum_blueprints::status::Phase;
 use super::{Close, Kind, Lane, Span, Timeline};
 use crate::view::Opts;
 use crate::view::names::{natural, ranges};
-use crate::view::style::{Text, Tone, counted, duration, fit, paint, utc, width_of, wrap};
+use crate::view::style::{Text, Tone, counted, duration, paint, utc, width_of, wrap};
 
 /// How much is shown of each node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,8 +61,8 @@ struct Bar {
 /// The bars of every lane, and what the letters mean.
 pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
     let room = if opts.width == 0 { 120 } else { opts.width.max(40) };
-    let names = if timeline.nodes().count() > SINGLE { 24 } else { 18 }.min(room / 3);
-    let scale = Scale { timeline, cells: room.saturating_sub(names + 12).max(10) };
+    let usual = if timeline.nodes().count() > SINGLE { 24 } else { 18 }.min(room / 3);
+    let scale = Scale { timeline, cells: room.saturating_sub(usual + 12).max(10) };
     let mut lines = Vec::new();
     if timeline.nodes().count() > SINGLE {
         lines.extend(groups(timeline).iter().map(|(name, lanes)| scale.group(name, lanes)));
@@ -76,12 +76,13 @@ pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
             }
         }
     }
+    let names = lines.iter().map(|line| width_of(&line.name)).fold(usual, usize::max);
     let mut text = Text::default();
     text.line(&scale.axis(names));
     for line in lines {
         let cells: String = line.cells.iter().collect();
-        let name = fit(&line.name, names);
-        let pad = " ".repeat(names.saturating_sub(width_of(&name)));
+        let name = &line.name;
+        let pad = " ".repeat(names.saturating_sub(width_of(name)));
         let tone = if line.bad { Tone::Bad } else { Tone::Plain };
         text.line(format!("{name}{pad} {}  {}", paint(opts.color, tone, &cells), line.took).trim_end());
     }
@@ -210,7 +211,7 @@ pub(crate) fn critical_lines(timeline: &Timeline, opts: &Opts) -> String {
     }
     let open: Vec<_> = timeline.nodes().filter(|(_, lane)| lane.is_bad()).collect();
     if !open.is_empty() {
-        let names = ranges(open.iter().map(|(_, lane)| lane.name.as_str()), 6);
+        let names = ranges(open.iter().map(|(_, lane)| lane.name.as_str()), opts.limit(6));
         let line = format!("{} with something that did not end well: {names}", counted(open.len(), "node"));
         text.line(&paint(opts.color, Tone::Warn, &wrap(&line, opts.width, 2)));
     }

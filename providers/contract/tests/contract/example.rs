@@ -51,7 +51,7 @@ fn the_example_is_short() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/provider.py");
     let text = std::fs::read_to_string(script).expect("the example");
     let is_code = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    assert!(text.lines().filter(is_code).count() <= 50, "the README says that it has 50 lines");
+    assert!(text.lines().filter(is_code).count() <= 60, "the README says that it has under 60 lines");
     assert!(text.lines().all(|line| line.chars().count() <= 120), "and they are lines");
 }
 

@@ -310,7 +310,8 @@ impl Power for Memory {
     }
 }
 
-pub const ABOUT: About = About { name: "memory", version: "7" };
+pub const ABOUT: About =
+    About { name: "memory", version: "7", validate: |_| castrum_provider::Validation::default() };
 
 /// Serves a place of memory on a pipe of memory, each time as a new life.
 pub struct Served {

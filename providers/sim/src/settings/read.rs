@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
+use castrum_blueprints::settings::SettingProblem;
 use serde_json::Value;
 
 use super::Range;
@@ -13,22 +14,33 @@ pub(super) struct Reader<'a> {
     path: String,
     values: BTreeMap<&'a str, &'a Value>,
     known: Vec<&'static str>,
-    findings: &'a RefCell<Vec<String>>,
+    findings: &'a RefCell<Vec<SettingProblem>>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn top(settings: &'a BTreeMap<String, Value>, findings: &'a RefCell<Vec<String>>) -> Self {
+    pub(super) fn top(
+        settings: &'a BTreeMap<String, Value>,
+        findings: &'a RefCell<Vec<SettingProblem>>,
+    ) -> Self {
         let values = settings.iter().map(|(key, value)| (key.as_str(), value)).collect();
         Self { path: "settings".to_owned(), values, known: Vec::new(), findings }
     }
 
     /// Says that something is wrong here.
     pub(super) fn say(&self, text: &str) {
-        self.findings.borrow_mut().push(format!("{}: {text}", self.path));
+        self.report(&self.path, text);
     }
 
     fn say_of(&self, key: &str, text: &str) {
-        self.findings.borrow_mut().push(format!("{}.{key}: {text}", self.path));
+        self.report(&format!("{}.{key}", self.path), text);
+    }
+
+    fn report(&self, path: &str, text: &str) {
+        self.findings.borrow_mut().push(SettingProblem {
+            path: path.split('.').skip(1).map(str::to_owned).collect(),
+            message: format!("{path}: {text}"),
+            hint: None,
+        });
     }
 
     /// The value of a key, which is known from now on.

@@ -1,0 +1,135 @@
+//! Offline validation of a site's settings. It needs neither credentials nor network access.
+
+use std::collections::BTreeMap;
+
+use castrum_blueprints::settings::{SettingProblem, check_prefix};
+use castrum_provider::{Failure, Validation, ValidationRequest};
+use serde_json::{Value, json};
+
+use crate::settings::Settings;
+
+/// Reports every unknown, malformed or missing setting.
+pub(crate) fn validate(request: &ValidationRequest) -> Validation {
+    let problem = |name: &str, failure: Failure| SettingProblem {
+        path: vec![name.to_owned()],
+        message: failure.message,
+        hint: failure.hint,
+    };
+    let mut problems = Vec::new();
+    if !request.settings.contains_key("admin") {
+        problems.extend(Settings::read(&BTreeMap::new()).err().map(|failure| problem("admin", failure)));
+    }
+    for (name, value) in &request.settings {
+        // `Settings::read` stops at the first error, so it gets one setting at a time, with the required `admin`.
+        let mut alone = BTreeMap::from([("admin".to_owned(), json!(["0.0.0.0/0"]))]);
+        alone.insert(name.clone(), value.clone());
+        match Settings::read(&alone) {
+            Ok(_) => problems.extend(check_format(name, value)),
+            Err(failure) => problems.push(problem(name, failure)),
+        }
+    }
+    problems.extend(check_zones(request));
+    Validation { problems, default_pool: Some("10.0.0.0/8".to_owned()) }
+}
+
+fn check_format(name: &str, value: &Value) -> Option<SettingProblem> {
+    let text = value.as_str().unwrap_or_default();
+    let (valid, expected) = match name {
+        // The sizes that EC2 allows for a VPC.
+        "cidr" => return check_prefix(name, value, 16..=28),
+        "region" => (is_region(text), "a region such as `eu-central-1`"),
+        "endpoint" => {
+            let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+            (
+                host.is_some_and(|host| is_word(host, ".-_:/[]")),
+                "a URL that begins with `https://` or `http://`",
+            )
+        }
+        "instanceProfile" => (is_word(text, "+=,.@_-"), "the name of an IAM instance profile"),
+        "instanceType" => {
+            let valid = match value {
+                Value::Object(by_role) => by_role.values().all(is_instance_type),
+                other => is_instance_type(other),
+            };
+            (valid, "an instance type such as `m7i.large`, or a map from role to instance type")
+        }
+        "image" => {
+            let owner = value["owner"].as_str().unwrap_or_default();
+            let is_account = owner.len() == 12 && owner.bytes().all(|byte| byte.is_ascii_digit());
+            let is_alias = matches!(owner, "self" | "amazon" | "aws-marketplace");
+            let expected = "a `name`, and an `owner` that is a 12-digit account ID, `self`, `amazon` or `aws-marketplace`";
+            ((is_account || is_alias) && value["name"] != "", expected)
+        }
+        _ => return None,
+    };
+    (!valid).then(|| SettingProblem::malformed(name, value, expected))
+}
+
+fn check_zones(request: &ValidationRequest) -> Vec<SettingProblem> {
+    let region = request.settings.get("region").and_then(Value::as_str).filter(|region| is_region(region));
+    let hint = format!("use availability zones such as `{}a`", region.unwrap_or("eu-central-1"));
+    if request.zones.is_empty() {
+        return vec![SettingProblem::new("zones", "provider `aws` needs at least one zone in `zones`", hint)];
+    }
+    let is_valid = |zone: &str| match region {
+        Some(region) => zone.strip_prefix(region).is_some_and(|rest| !rest.is_empty()),
+        None => zone.split('-').count() >= 3,
+    };
+    let problem = |zone: &String| {
+        let message = format!("`{zone}` is not an availability zone of {}", region.unwrap_or("any region"));
+        SettingProblem::new("zones", message, hint.clone())
+    };
+    request.zones.iter().filter(|zone| !is_valid(zone)).map(problem).collect()
+}
+
+/// Whether `text` is non-empty and has only ASCII letters, digits and characters from `extra`.
+fn is_word(text: &str, extra: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || extra.contains(c))
+}
+
+fn is_region(text: &str) -> bool {
+    let Some((area, number)) = text.rsplit_once('-') else { return false };
+    area.contains('-')
+        && area.chars().all(|c| c.is_ascii_lowercase() || c == '-')
+        && number.parse::<u8>().is_ok()
+}
+
+fn is_instance_type(value: &Value) -> bool {
+    let parts = value.as_str().and_then(|text| text.split_once('.'));
+    parts.is_some_and(|(family, size)| is_word(family, "-") && is_word(size, "-"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn invalid_settings(settings: Value, zones: &[&str]) -> Vec<String> {
+        let settings = serde_json::from_value(settings).expect("an object");
+        let request = ValidationRequest { settings, zones: zones.iter().map(ToString::to_string).collect() };
+        validate(&request).problems.into_iter().map(|problem| problem.path.join(".")).collect()
+    }
+
+    #[test]
+    fn valid_settings_pass() {
+        let settings = json!({
+            "admin": ["203.0.113.7/32"], "cidr": "10.1.0.0/16", "endpoint": "http://127.0.0.1:5000",
+            "image": { "owner": "self", "name": "base-*" }, "instanceProfile": "nodes",
+            "instanceType": { "master": "m7i-flex.large" }, "region": "us-gov-west-1", "spot": true,
+        });
+        assert_eq!(invalid_settings(settings, &["us-gov-west-1a"]), [""; 0]);
+    }
+
+    #[test]
+    fn every_invalid_setting_is_reported() {
+        let settings = json!({
+            "bastion": "jump", "cidr": "10.0.0.0/8", "endpoint": "banana", "image": { "owner": "me", "name": "x" },
+            "instanceProfile": "a b", "instanceType": "large", "region": "banana", "spot": "yes",
+        });
+        assert_eq!(
+            invalid_settings(settings, &[]).join(" "),
+            "admin bastion cidr endpoint image instanceProfile instanceType region spot zones"
+        );
+        let settings = json!({ "admin": ["0.0.0.0/0"], "region": "eu-central-1" });
+        assert_eq!(invalid_settings(settings, &["eu-central-1a", "us-east-1a"]), ["zones"]);
+    }
+}
