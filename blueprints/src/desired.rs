@@ -220,6 +220,8 @@ pub struct DesiredNode {
     pub group: GroupName,
     /// The machine that it runs on.
     pub machine: ResourcePath,
+    /// The site of its next machine. It differs from the site of `machine` while the node moves.
+    pub next_site: SiteName,
     /// Whether its machine reads boot data; if not, the installer brings the agent over SSH.
     pub boot_data: bool,
     /// Labels for workloads.
@@ -237,14 +239,6 @@ impl DesiredNode {
 /// Why a blueprint cannot be resolved.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    /// The lock file is of another cluster.
-    #[error("the lock file belongs to the cluster `{locked}`, and the blueprint declares `{declared}`")]
-    OtherCluster {
-        /// The name in the lock.
-        locked: ClusterName,
-        /// The name in the blueprint.
-        declared: ClusterName,
-    },
     /// Something is not pinned yet.
     #[error("{what} is not pinned in the lock file")]
     NotPinned {
@@ -275,12 +269,6 @@ pub fn resolve(
     lock: &Lock,
     abilities: &BTreeMap<SiteName, Abilities>,
 ) -> Result<Desired, ResolveError> {
-    if lock.name != blueprint.name {
-        return Err(ResolveError::OtherCluster {
-            locked: lock.name.clone(),
-            declared: blueprint.name.clone(),
-        });
-    }
     let agent =
         lock.agent.clone().ok_or_else(|| ResolveError::NotPinned { what: "the node agent".to_owned() })?;
     let renderer = Arc::new(Renderer::new(blueprint, stack, lock)?);
@@ -378,6 +366,7 @@ fn desired_node((name, group): (&GroupName, &Group), node: &NodeName, ability: &
         next_role: group.role,
         group: name.clone(),
         machine: machine_path(&group.site, node),
+        next_site: group.site.clone(),
         boot_data: ability.boot_data,
         labels: group.labels.clone(),
     }

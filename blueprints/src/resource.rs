@@ -1,6 +1,6 @@
 //! Resources of a place: what is wanted of them and what was seen of them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,7 @@ use crate::names::{Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName,
 
 /// What a place can do, as data for the planner.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent capabilities")]
 pub struct Abilities {
     /// The provider's name.
     pub provider: String,
@@ -29,7 +30,16 @@ pub struct Abilities {
     /// What cannot be changed of a machine that exists.
     #[serde(default)]
     pub fixed: BTreeSet<Property>,
+    /// Whether `observe` reports the identity of the site.
+    #[serde(default)]
+    pub identity: bool,
+    /// The site settings that apply to new machines of each role. Changing one replaces the machines of that role.
+    #[serde(default)]
+    pub machine_settings: BTreeMap<Role, MachineSettings>,
 }
+
+/// Site settings that only take effect when a machine is created, such as the instance type: values by setting name.
+pub type MachineSettings = BTreeMap<String, String>;
 
 /// The properties of one resource, by kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -318,6 +328,9 @@ pub struct MachineSpec {
     /// What it is attached to.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
     pub attached: Attachments,
+    /// The provider's [`Abilities::machine_settings`] for this role, so that the digest covers them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: MachineSettings,
 }
 
 /// One resource as it was seen.

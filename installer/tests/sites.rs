@@ -197,3 +197,154 @@ fn a_site_of_other_machines_that_were_lent_is_not_the_former_one_under_another_n
     place.declare(&listed(2));
     place.run(&["plan"], 0);
 }
+
+impl Place {
+    /// The lock file and the simulated resources, which a refused command must not change.
+    fn snapshot(&self) -> (Value, Value) {
+        let world = std::fs::read(self.0.path().join(".castrum/world.json")).expect("a world");
+        let mut world: Value = serde_json::from_slice(&world).expect("JSON");
+        (self.lock(), world["place"].take())
+    }
+
+    /// Asserts that each command exits with `code`, prints `message` and changes nothing.
+    fn refuses(&self, commands: &[&str], code: i32, message: &str) {
+        let before = self.snapshot();
+        for command in commands {
+            let output = self.run(&command.split(' ').collect::<Vec<_>>(), code);
+            assert!(output.contains(message), "{command}: {output}");
+            assert_eq!(self.snapshot(), before, "{command}");
+        }
+    }
+}
+
+fn with_settings(settings: &str) -> String {
+    THREE.replace("provider: sim", &format!("provider: sim, settings: {{ {settings} }}"))
+}
+
+/// Commands that observe the sites.
+const OBSERVING: [&str; 13] = [
+    "plan",
+    "apply --yes",
+    "destroy --yes",
+    "status",
+    "get nodes",
+    "preflight",
+    "scale agents=1 --yes",
+    "upgrade --images --yes",
+    "node replace agents-1 --yes",
+    "node drain agents-1 --yes",
+    "node ssh agents-1 -- true",
+    "keys rotate --yes",
+    "recover --yes",
+];
+
+#[test]
+fn every_command_refuses_the_lock_file_of_another_cluster() {
+    let place = Place::applied(THREE);
+    place.run(&["plan", "--out", "saved.plan"], 0);
+    place.declare(&THREE.replace("name: small", "name: staging"));
+    let others = [
+        "apply saved.plan --yes",
+        "validate",
+        "events",
+        "timeline",
+        "forget here --yes",
+        "keys reseal --yes",
+        "rollback --yes",
+        "unlock 1",
+    ];
+    place.refuses(&[&OBSERVING[..], &others].concat(), 24, "belongs to the cluster `small`");
+}
+
+#[test]
+fn destroy_lists_the_resources_before_it_asks() {
+    let place = Place::applied(&with_settings("account: prod"));
+    for line in ["to delete (6)", "here/network/nodes", "here/machine/agents-2", "Site `here`: prod"] {
+        place.refuses(&["destroy"], 64, line);
+    }
+}
+
+#[test]
+fn a_site_with_another_identity_is_refused_until_it_is_forgotten() {
+    let place = Place::applied(&with_settings("account: prod"));
+    assert_eq!(place.lock()["sites"]["here"]["identity"], "prod");
+    place.run(&["forget", "here", "--yes"], 64);
+    place.declare(&with_settings("account: staging"));
+    place.refuses(&OBSERVING, 24, "pins `prod`, but the provider reports `staging`");
+    place.declare(THREE);
+    place.refuses(&["destroy --yes"], 24, "pins `prod`");
+    // The same blueprint as applied, as when only the credentials have changed.
+    place.declare(&with_settings("account: prod"));
+    let lock = place.lock().to_string().replace("\"identity\":\"prod\"", "\"identity\":\"closed\"");
+    std::fs::write(place.0.path().join("castrum.lock"), lock).expect("written");
+    place.refuses(&["destroy --yes"], 24, "`castrum forget here`");
+    place.run(&["forget", "here", "--yes"], 0);
+    place.run(&["destroy", "--yes"], 0);
+}
+
+#[test]
+fn no_machine_is_removed_if_its_replacement_cannot_be_created() {
+    let place = Place::applied(&with_settings("newestImage: one"));
+    let missing = "newestImage: one, faults: { missingImages: [one] }";
+    place.declare(&with_settings(missing));
+    place.refuses(
+        &["node replace agents-1 --yes", "node replace masters-1 --yes"],
+        11,
+        "`one` does not exist",
+    );
+    for blueprint in [
+        with_settings(&format!("{missing}, instanceType: large")),
+        with_settings(missing).replace("agents:", "workers:"),
+    ] {
+        place.declare(&blueprint);
+        place.refuses(&["apply --yes"], 11, "`one` does not exist");
+    }
+    place.declare(&with_settings("newestImage: two, faults: { missingImages: [two] }"));
+    place.refuses(&["upgrade --images --yes"], 11, "`two` does not exist");
+    place.declare(&with_settings("newestImage: two, faults: { missingImages: [one] }"));
+    place.run(&["upgrade", "--images", "--yes"], 0);
+    place.refuses(&["rollback --images --yes"], 11, "`one` does not exist");
+}
+
+#[test]
+fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
+    let in_zone = |zone: &str| {
+        with_settings(&format!(
+            "cloud: true, fixed: [zone], zones: [{zone}], faults: {{ denied: [public-b] }}"
+        ))
+    };
+    let place = Place::applied(&in_zone("a"));
+    let members = place.lock()["charters"].take();
+    place.declare(&in_zone("b"));
+    let output = castrum(place.0.path(), &["apply", "--yes", "-o", "json"]);
+    let events = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success() && events.contains("not allowed to"), "{events}");
+    let started = events.lines().filter(|event| event.contains("step-started")).collect::<String>();
+    assert!(started.contains("ensure here/subnet/public-b"), "{started}");
+    assert!(!started.contains("remove here/machine") && !started.contains("cordon"), "{started}");
+    assert_eq!(place.lock()["charters"], members);
+}
+
+#[test]
+fn a_changed_machine_setting_replaces_the_machines() {
+    let place = Place::applied(THREE);
+    place.declare(&with_settings("instanceType: large"));
+    let plan = place.run(&["plan", "--detailed-exitcode"], 2);
+    for text in ["instanceType", "remove here/machine/agents-1", "remove here/machine/masters-1"] {
+        assert!(plan.contains(text), "{text}: {plan}");
+    }
+    place.run(&["apply", "--yes"], 0);
+    place.run(&["plan", "--detailed-exitcode"], 0);
+}
+
+#[test]
+fn settings_that_a_plan_cannot_apply_are_refused() {
+    let place = Place::applied(&with_settings("newestImage: one"));
+    let commands = ["plan", "apply --yes", "keys rotate --yes"];
+    place.declare(&with_settings("newestImage: one, cidr: 10.9.0.0/16"));
+    place.refuses(&commands, 24, "`sites.here.settings.cidr` has changed");
+    place.declare(&with_settings("newestImage: one, image: false"));
+    place.refuses(&commands, 24, "`castrum upgrade --images`");
+    place.run(&["upgrade", "--images", "--yes"], 0);
+    place.run(&["plan", "--detailed-exitcode"], 0);
+}

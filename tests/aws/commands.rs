@@ -21,13 +21,13 @@ const UNBOOTED: i32 = 21;
 const DEATHS: [usize; 4] = [30, 90, 60, 40];
 
 /// A folder with the example in it, and the provider for a peer.
-struct Desk {
-    peer: Peer,
-    folder: TempDir,
+pub struct Desk {
+    pub peer: Peer,
+    pub folder: TempDir,
 }
 
 impl Desk {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let (peer, folder) = (Peer::start(), tempfile::tempdir().unwrap());
         wrapped(&peer, folder.path(), &[]);
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../blueprints/examples/aws.yaml");
@@ -58,7 +58,7 @@ impl Desk {
     }
 
     /// Runs a command, which must end with this code; what it said on standard output, and in all.
-    fn ends(&self, code: i32, words: &str) -> (String, String) {
+    pub fn ends(&self, code: i32, words: &str) -> (String, String) {
         said(code, words, &self.command(words).output().unwrap())
     }
 

@@ -9,6 +9,7 @@
 mod commands;
 mod conformance;
 mod gate;
+mod guards;
 mod kills;
 mod life;
 mod points;

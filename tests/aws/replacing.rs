@@ -30,7 +30,7 @@ fn others(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) -
 }
 
 /// Writes down what is otherwise of machines, as every run does that somebody said yes to: what is told of it.
-async fn take_in(camp: &Camp) -> Vec<(Class, Vec<String>)> {
+pub async fn take_in(camp: &Camp) -> Vec<(Class, Vec<String>)> {
     let (engine, _heard, _canceller) = camp.engine();
     let (abilities, desired) = (engine.sites.abilities(), camp.desired());
     let wanted = machines(&camp.cluster.blueprint, &abilities);
@@ -42,7 +42,7 @@ async fn take_in(camp: &Camp) -> Vec<(Class, Vec<String>)> {
 }
 
 /// Applies what is written down, and holds it to the machines that are to be others by that.
-async fn replaces(camp: &Camp, nodes: &[&str]) {
+pub async fn replaces(camp: &Camp, nodes: &[&str]) {
     let before = instances(camp).await;
     camp.peer.forget_calls().await;
     let (outcome, _) = camp.apply().await;

@@ -39,7 +39,7 @@ async fn secrets_are_said_nowhere() {
     }
     camp.peer.calm().await;
     heard.push(format!("{:?}", cloud.observe().await));
-    heard.push(format!("{:?}", cloud.preflight().await));
+    heard.push(format!("{:?}", cloud.preflight(&[]).await));
     heard.push(camp.peer.account().await);
     heard.push(std::fs::read_to_string(&log).unwrap());
     assert!(heard.iter().any(|text| text.contains("machine/agents-1")), "machines were made");

@@ -12,7 +12,7 @@ use crate::desired::{Desired, last_number};
 use crate::lock::Lock;
 use crate::names::{GroupName, NodeName, ResourceKind, Role, SiteName};
 use crate::observed::Observed;
-use crate::resource::{Abilities, ResourceSpec};
+use crate::resource::{Abilities, MachineSettings, ResourceSpec};
 
 /// What may differ between what machines were made as and what they shall be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,6 +83,9 @@ pub struct MachineMakeup {
     /// The zones that they are spread over.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub zones: Vec<String>,
+    /// The site settings that the machines were created with.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: MachineSettings,
 }
 
 /// What the machines of each group are made as. Machines that exist already are not made: only place, role and number count of them.
@@ -107,13 +110,15 @@ pub fn machines(blueprint: &Blueprint, abilities: &BTreeMap<SiteName, Abilities>
         // Where there are subnets, who names no zone is spread over all of them.
         let spread = group.zones.is_empty()
             && abilities.get(&group.site).is_some_and(|place| place.kinds.contains(&ResourceKind::Subnet));
-        let made = makeup(group, if spread { blueprint.zones(&group.site) } else { group.zones.clone() });
+        let zones = if spread { blueprint.zones(&group.site) } else { group.zones.clone() };
+        let settings = abilities.get(&group.site).and_then(|site| site.machine_settings.get(&group.role));
+        let made = makeup(group, zones, settings.cloned().unwrap_or_default());
         if group.machines.is_empty() { made } else { made.lent() }
     };
     blueprint.groups.iter().map(|(name, group)| (name.clone(), makeup(group))).collect()
 }
 
-fn makeup(group: &Group, zones: Vec<String>) -> MachineMakeup {
+fn makeup(group: &Group, zones: Vec<String>, settings: MachineSettings) -> MachineMakeup {
     MachineMakeup {
         site: group.site.clone(),
         role: Some(group.role),
@@ -123,6 +128,7 @@ fn makeup(group: &Group, zones: Vec<String>) -> MachineMakeup {
         disk_gib: group.size.disk_gib,
         disks: group.disks.iter().map(|disk| disk.mount.clone()).collect(),
         zones,
+        settings,
     }
 }
 
@@ -156,7 +162,8 @@ impl Remade {
             let (role, name) = (comparison.former_role(), |n| NodeName::of(group, n));
             if from.site == to.site {
                 let fixed = || Property::ALL.into_iter().filter(|property| is_fixed(*property));
-                let differs = |n: &u32| role.is_some() || fixed().any(|p| comparison.differs(p, *n));
+                let all_differ = role.is_some() || from.settings != to.settings;
+                let differs = |n: &u32| all_differ || fixed().any(|p| comparison.differs(p, *n));
                 remade.differing.extend(comparison.ordinals().filter(differs).map(name));
             }
             let nodes: BTreeSet<NodeName> = comparison.ordinals().map(name).collect();
@@ -293,6 +300,13 @@ impl Comparison<'_> {
             all.push(difference("site", ends, (Class::Recreate, reason)));
             return all;
         }
+        let names: BTreeSet<&String> = from.settings.keys().chain(to.settings.keys()).collect();
+        for name in names.into_iter().filter(|name| from.settings.get(*name) != to.settings.get(*name)) {
+            let value =
+                |of: &MachineMakeup| of.settings.get(name).map_or("default", String::as_str).to_owned();
+            let reason = format!("this setting only applies when a machine is created: {REPLACED}");
+            all.push(difference(name, (value(from), value(to)), (Class::Recreate, reason)));
+        }
         let ends = |property| match property {
             Property::Cpus => (from.cpus.to_string(), to.cpus.to_string()),
             Property::Memory => (format!("{} MiB", from.memory_mib), format!("{} MiB", to.memory_mib)),
@@ -333,7 +347,15 @@ impl MachineMakeup {
     /// The same of machines that exist already, which are as they are.
     fn lent(self) -> Self {
         let (cpus, memory_mib, disk_gib) = (0, 0, 0);
-        Self { cpus, memory_mib, disk_gib, disks: Vec::new(), zones: Vec::new(), ..self }
+        Self {
+            cpus,
+            memory_mib,
+            disk_gib,
+            disks: Vec::new(),
+            zones: Vec::new(),
+            settings: MachineSettings::new(),
+            ..self
+        }
     }
 
     /// The zone of the node with that number, from 1.
@@ -357,7 +379,17 @@ mod tests {
         let site = "here".parse().expect("a name");
         let (disks, zones) = (vec!["/data".to_owned()], vec!["a".to_owned(), "b".to_owned()]);
         let role = Some(Role::Agent);
-        MachineMakeup { site, role, count: 3, cpus: 2, memory_mib: 4096, disk_gib: 20, disks, zones }
+        MachineMakeup {
+            site,
+            role,
+            count: 3,
+            cpus: 2,
+            memory_mib: 4096,
+            disk_gib: 20,
+            disks,
+            zones,
+            settings: MachineSettings::new(),
+        }
     }
 
     /// What is told, and of whom something differs that cannot be changed, where `fixed` cannot.
@@ -422,7 +454,12 @@ mod tests {
         let machine: ExistingMachine =
             serde_json::from_value(serde_json::json!({ "address": "x" })).expect("one");
         let lent = ["agents-2", "agents-4"].map(|node| (node.parse().expect("a name"), machine.clone()));
-        let site = LockedSite { provider: "ssh".to_owned(), settings: BTreeMap::new(), lent: lent.into() };
+        let site = LockedSite {
+            provider: "ssh".to_owned(),
+            identity: None,
+            settings: BTreeMap::new(),
+            lent: lent.into(),
+        };
         lock.sites = [("here".parse().expect("a name"), site)].into();
         let two = || MachineMakeup { count: 2, ..agents().lent() };
         lock.machines = [(group("agents"), two())].into();

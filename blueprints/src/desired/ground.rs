@@ -250,6 +250,7 @@ impl<'a> Ground<'a> {
             open_ports: open_ports(self.stack, group),
             existing: existing.cloned(),
             attached,
+            settings: self.abilities.machine_settings.get(&group.role).cloned().unwrap_or_default(),
         };
         let path = self.path(ResourceKind::Machine, node.to_string());
         made.push((path, ResourceSpec::Machine(Box::new(spec))));

@@ -31,7 +31,8 @@ pub(super) fn staying(desired: &Desired, observed: &Observed) -> Vec<(NodeName, 
     let former = voters.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(|name| {
         let (machine, labels) = (machines[name.as_str()].clone(), labels.clone());
         let (group, role) = (group_of(name)?, Role::Master);
-        let node = DesiredNode { role, next_role: role, group, machine, boot_data: true, labels };
+        let next_site = machine.site.clone();
+        let node = DesiredNode { role, next_role: role, group, machine, next_site, boot_data: true, labels };
         Some((name.clone(), node))
     });
     former.collect()

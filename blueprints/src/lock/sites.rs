@@ -18,6 +18,9 @@ use crate::observed::Observed;
 pub struct LockedSite {
     /// The provider's name.
     pub provider: String,
+    /// The identity that the provider reported before anything was created, such as an account and a region.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<String>,
     /// What the provider was told about the site. Credentials are no settings.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
@@ -39,10 +42,14 @@ impl Lock {
         for (name, site) in &blueprint.sites {
             let machines = existing_machines(blueprint, &self.sites, name);
             let (provider, settings) = (site.provider.clone(), site.settings.clone());
-            let mut next = LockedSite { provider, settings, lent: BTreeMap::new() };
+            let mut next = LockedSite { provider, identity: None, settings, lent: BTreeMap::new() };
             if let Some(known) = self.sites.remove(name) {
                 let hidden = observed.blind.iter().any(|blind| blind.site == *name);
-                next = if hidden { known } else { LockedSite { lent: known.lent, ..next } };
+                next = if hidden {
+                    known
+                } else {
+                    LockedSite { identity: known.identity, lent: known.lent, ..next }
+                };
             }
             let lent = machines.into_iter().filter_map(|(path, lent)| Some((path.name.parse().ok()?, lent)));
             next.lent.extend(lent);
@@ -104,6 +111,8 @@ impl Lock {
             }
         }
         self.sites.remove(name);
+        self.images.remove(name);
+        self.previous_images.remove(name);
         self.machines.retain(|_, made| made.site.as_str() != name);
     }
 }

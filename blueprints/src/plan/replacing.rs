@@ -15,7 +15,7 @@ use super::draft::{Draft, Wait};
 use super::hope::Hope;
 use super::newcomers::Newcomers;
 use super::nodes::{Standing, Standings};
-use super::resources::blind;
+use super::resources::{blind, replacement_blocker};
 use super::surplus::{await_farewell, remove};
 use super::{Area, Gate, charters, leaving};
 use crate::desired::{Desired, DesiredNode};
@@ -81,6 +81,8 @@ pub(super) fn plan<'n, 'a: 'n>(
         let first = || if replaced.begun.contains(name) { None } else { newcomers.before(name) };
         if let Some(refusal) = refused.get(*name) {
             await_turn(draft, name, refusal, !blocked);
+        } else if let Some((wait, hope)) = replacement_blocker(draft, name) {
+            draft.wait_in_hope(wait, hope);
         } else if let Some(awaited) = first() {
             newcomers.wait(draft, (format!("replacement of {name}"), name), &awaited);
         } else if leaving::has_left(draft, name.as_str()) || planted!(ReplacedUndrained) {

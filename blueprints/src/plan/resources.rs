@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::charters;
 use super::draft::{Draft, Wait};
 use super::{Action, Area, EnsureStep, Gate, leaving};
-use crate::desired::{Desired, DesiredNode};
+use crate::desired::{Desired, DesiredNode, machine_path};
 use crate::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use crate::planted;
 use crate::resource::{Need, PowerState, ResourceSeen, ResourceSpec};
@@ -111,6 +111,25 @@ impl<'a> Ready<'a> {
         let named = || first.filter(|awaited| !awaited.hope).or_else(|| needs.find(|it| !it.hope)).or(first);
         founded.or_else(named).cloned()
     }
+}
+
+/// Holds back the replacement of `name` until the resources that its new machine needs are ready. Returns the wait, and whether
+/// it can end in this run.
+pub(super) fn replacement_blocker(draft: &Draft<'_>, name: &NodeName) -> Option<(Wait, bool)> {
+    let desired = draft.desired;
+    let node = desired.nodes.get(name).filter(|node| desired.is_replaced(&node.machine))?;
+    let spec = desired.resources.get(&node.machine)?;
+    let next = machine_path(&node.next_site, name);
+    let Awaited { path, last_seen, hope, .. } = Ready::of(draft).awaited(&next, spec)?;
+    let wait = Wait {
+        subject: format!("replacement of {name}"),
+        waits_for: format!("the {} `{}`, which the new machine needs", path.kind, path.name),
+        gate: Gate::Resource { path: path.clone() },
+        last_seen,
+        since: draft.observed.taken_at,
+        node: Some(name.clone()),
+    };
+    Some((wait, hope))
 }
 
 /// What needs something that does not come in this run does not come either.

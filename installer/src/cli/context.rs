@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use castrum_blueprints::blueprint::{Blueprint, StackChoice};
 use castrum_blueprints::change::{Applied, Change, Holdings, Makeup, Remade, changes, machines, makeups};
-use castrum_blueprints::desired::{Desired, RELEASE, ResolveError, SUITE, resolve};
+use castrum_blueprints::desired::{Desired, RELEASE, SUITE, resolve};
 use castrum_blueprints::document::{Document, Problem, read};
 use castrum_blueprints::lock::{Lock, LockedImage};
 use castrum_blueprints::manifest::Blob;
@@ -61,7 +61,7 @@ impl Context {
         let stack = Stack::read(&files).and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.map_err(|error| Fault::of(code::BLUEPRINT, &error))?;
         files.append(&mut own_checks(&document, &blueprint, project.folder())?);
-        let project = Arc::new(project.with_state(blueprint.state.as_ref())?);
+        let project = Arc::new(project.for_cluster(&blueprint.name)?.with_state(blueprint.state.as_ref())?);
         let context = Self { project, blueprint, files, stack, warnings, document };
         context.try_render()?;
         Ok(context)
@@ -89,12 +89,7 @@ impl Context {
     /// The desired cluster.
     pub fn desired(&self, lock: &Lock, sites: &Sites) -> Result<Desired, Fault> {
         let desired = resolve(&self.blueprint, &self.stack, lock, &sites.abilities());
-        desired.map_err(|error| match error {
-            ResolveError::OtherCluster { .. } => Fault::of(code::BLUEPRINT, &error).hint(
-                "a cluster keeps its name; to make another one, use another folder or another blueprint file",
-            ),
-            _ => Fault::of(code::BLUEPRINT, &error),
-        })
+        desired.map_err(|error| Fault::of(code::BLUEPRINT, &error))
     }
 
     /// What is otherwise of machines than they were made as.
@@ -239,6 +234,9 @@ pub fn clock(sites: &Sites) -> Arc<dyn Clock> {
     own.map_or_else(|| Arc::new(SystemClock) as Arc<dyn Clock>, |within| within.clock)
 }
 
+/// The placeholder that previews use for an image that is not pinned yet.
+pub(super) const UNPINNED_IMAGE: &str = "not-pinned-yet";
+
 /// The lock with what is not pinned yet, or comes from another source by now, filled in by stand-ins, for previews: `apply`
 /// pins the real ones.
 pub fn assumed_lock(context: &Context, lock: Option<Lock>) -> Lock {
@@ -248,7 +246,7 @@ pub fn assumed_lock(context: &Context, lock: Option<Lock>) -> Lock {
         lock.unwrap_or_else(|| Lock::new(ClusterId::from_bytes([0; 6]), context.blueprint.name.clone()));
     lock.agent.get_or_insert_with(|| stand_in("agent"));
     for site in context.blueprint.sites.keys() {
-        let image = LockedImage { release: RELEASE.to_owned(), id: "not-pinned-yet".to_owned() };
+        let image = LockedImage { release: RELEASE.to_owned(), id: UNPINNED_IMAGE.to_owned() };
         lock.images.entry(site.clone()).or_insert(image);
     }
     // A file that the stack lacks is for `apply` to complain about.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use castrum_blueprints::event::What;
 use castrum_blueprints::lock::Lock;
+use castrum_blueprints::observed::Observed;
 use castrum_blueprints::plan::Progress;
 use ring::rand::SystemRandom;
 
@@ -15,9 +16,12 @@ use super::interrupt::{STOPPING, interruptible};
 use super::nobody::Nobody;
 use super::output;
 use super::run::{ask, events, has_keyring, run_id};
-use crate::engine::Engine;
+use crate::cancel::Cancel;
+use crate::engine::{Engine, Sites};
+use crate::events::Events;
 use crate::keyring::{Keyring, KeyringError};
 use crate::view::finish_view::destroyed_text;
+use crate::view::style::clean;
 
 /// `castrum destroy`.
 pub(super) async fn destroy(args: &Destroy, global: &Global) -> Result<u8, Fault> {
@@ -29,6 +33,10 @@ pub(super) async fn destroy(args: &Destroy, global: &Global) -> Result<u8, Fault
         return Ok(code::DONE);
     };
     let sites = context.sites(&lock).await?;
+    let inventory = inventory(&sites).await;
+    if !args.yes || global.output == Format::Table {
+        output::note(&inventory_text(&inventory, &lock));
+    }
     if !args.yes {
         let name = &context.blueprint.name;
         let question =
@@ -40,6 +48,7 @@ pub(super) async fn destroy(args: &Destroy, global: &Global) -> Result<u8, Fault
     events.say(What::RunStarted { verb: "destroy".to_owned(), cluster: lock.cluster.clone() });
     let (cancel, _interrupts) = interruptible(STOPPING);
     let cancel = cancel.bound_to(tenure(&context.project));
+    let sites = sites.removing_only(&inventory.resources.into_keys().collect());
     let engine = Engine { sites, fleet: Arc::new(Nobody), clock, project: Arc::new(Nobody), events, cancel };
     let forced = engine.cancel.clone();
     let outcome = tokio::select! {
@@ -64,9 +73,38 @@ pub(super) async fn destroy(args: &Destroy, global: &Global) -> Result<u8, Fault
     Ok(ended)
 }
 
-/// The nodes are gone: their tokens, keys and founders mean nothing any more. The pins stay.
+async fn inventory(sites: &Sites) -> Observed {
+    let (clock, (_canceller, cancel)) = (clock(sites), Cancel::new());
+    let events = Events::new("look", Arc::clone(&clock), Vec::new());
+    let (fleet, project) = (Arc::new(Nobody), Arc::new(Nobody));
+    Engine { sites: sites.clone(), fleet, clock, project, events, cancel }.inventory().await
+}
+
+/// Lists the resources that `destroy` will delete, and the sites that could not be listed.
+fn inventory_text(inventory: &Observed, lock: &Lock) -> String {
+    let mut lines = vec![match inventory.resources.len() {
+        0 => format!("No resources of the cluster `{}` were found.", lock.name),
+        count => format!("Resources of the cluster `{}` to delete ({count}):", lock.name),
+    }];
+    lines.extend(inventory.resources.iter().map(|(path, seen)| format!("  {path}  {}", clean(&seen.id))));
+    for (name, site) in &lock.sites {
+        lines.extend(site.identity.iter().map(|identity| format!("Site `{name}`: {}", clean(identity))));
+    }
+    for blind in &inventory.blind {
+        let (site, reason) = (&blind.site, clean(&blind.reason));
+        lines.push(format!(
+            "warning: cannot list all resources of the site `{site}`, so some may remain: {reason}"
+        ));
+    }
+    lines.join("\n") + "\n\n"
+}
+
+/// The nodes are gone: their tokens, keys and founders mean nothing any more. Package pins stay.
 fn forget(context: &Context, mut lock: Lock) -> Result<(), Fault> {
     lock.sites.clear();
+    // Image IDs are only valid in the account and region that are no longer pinned.
+    lock.images.clear();
+    lock.previous_images.clear();
     lock.founders.clear();
     lock.charters.clear();
     lock.restores.clear();

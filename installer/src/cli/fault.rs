@@ -137,6 +137,9 @@ impl From<ProjectError> for Fault {
                 );
                 Self::of(code::STALE, &error).hint(hint)
             }
+            ProjectError::OtherCluster { ref locked, .. } => Self::of(code::REFUSED, &error)
+                .hint(format!("to manage `{locked}`, set `name: {locked}`; a cluster cannot be renamed"))
+                .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.place`, change that too"),
             ProjectError::Lock { .. } => Self::of(code::ERROR, &error)
                 .hint("take it back from version control: nothing else knows which cluster is meant"),
             ProjectError::Write { ref source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {

@@ -9,12 +9,12 @@ use super::output;
 use super::run::{ask, run_id};
 
 /// `castrum forget`.
-pub(super) fn forget(args: &Forget) -> Result<u8, Fault> {
+pub(super) async fn forget(args: &Forget) -> Result<u8, Fault> {
     let context = Context::load(&args.blueprint.file)?;
     let _guard = guard(&context.project, &run_id(), "forget")?;
     let mut lock = context.existing_lock()?;
     let (name, former) = (&args.name, lock.former(&context.blueprint));
-    if !former.contains(name) {
+    if !former.contains(name) && !context.has_other_identity(name, &lock).await {
         let known: Vec<&str> = former.iter().map(String::as_str).collect();
         let hint = if known.is_empty() {
             "nothing is looked for that the blueprint does not declare".to_owned()

@@ -8,6 +8,7 @@ use crate::project::{Guard, Holder, Lease, Project, ProjectError, StateError, Ta
 
 /// Keeps every other command off the cluster: those of this folder by its lock, and everybody's by the lease.
 pub(super) fn guard(project: &Arc<Project>, run: &str, verb: &str) -> Result<Held, Fault> {
+    project.check_bucket()?;
     project.make_work_dir()?;
     let holder = Holder { run: run.to_owned(), pid: std::process::id(), verb: verb.to_owned() };
     let guard = Guard::take(&project.work_dir(), &holder).map_err(|error| match error {

@@ -101,7 +101,8 @@ async fn prove(context: &Context, lock: &Lock, seen: Preview, rotating: Keys) ->
     let changes = context.changes(Some(lock), &seen.makeups, &seen.holdings(&forecast));
     refuse_forbidden(&changes)?;
     refuse_breaches(&seen.proof((&forecast, &changes)))?;
-    preflight(&seen.sites).await?;
+    context.refuse_fixed_settings(Some(lock), &seen)?;
+    preflight(&seen).await?;
     Ok(changes)
 }
 

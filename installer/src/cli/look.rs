@@ -118,7 +118,7 @@ pub(super) async fn preflight(args: &Preflight, global: &Global) -> Result<u8, F
         return Err(fault.hint("the blueprint is named with `-f`"));
     }
     warn_without_keyring(&looked.context, &looked.preview.observed)?;
-    let lacks = site_lacks(&looked.preview.sites).await;
+    let lacks = site_lacks(&looked.preview).await;
     let (world, now, node) = (looked.world(), looked.preview.clock.now(), node.as_ref());
     match global.output {
         Format::Table => print(&preflight_text(&world, &lacks, node, &opts(global, now))),

@@ -64,7 +64,8 @@ pub(super) async fn restore(args: &Restore, global: &Global) -> Result<u8, Fault
     preview.refuse_other_machines("restore")?;
     let deed = Restoration::of(&new, &lock, &preview)?;
     let (preview, beside) = deed.prove(&context, pinned, preview)?;
-    preflight(&preview.sites).await?;
+    context.refuse_fixed_settings(Some(&lock), &preview)?;
+    preflight(&preview).await?;
     refuse_without_keyring(&context, &preview.observed)?;
     if !args.yes && !new.is_empty() {
         deed.consent(new.iter().map(|(about, _)| about), &lock, (beside, global))?;

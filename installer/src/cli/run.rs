@@ -31,6 +31,7 @@ use super::hold::{guard, still_held, tenure};
 use super::interrupt::{STOPPING, interruptible};
 use super::nobody::Nobody;
 use super::output::{self, print, print_json};
+use super::safeguards::pin_identities;
 use super::saved::{Kept, keep, plan_digest};
 use crate::cancel::Cancel;
 use crate::engine::{Engine, Outcome, ProjectPort, Sites};
@@ -228,6 +229,7 @@ pub(super) async fn plan(args: &PlanArgs, global: &Global) -> Result<u8, Fault> 
     let lock = with_agent_here(&context, context.lock()?);
     let preview = preview(&context, lock.clone()).await?.trying_again(args.retry);
     context.refuse_renamed(lock.as_ref())?;
+    context.refuse_fixed_settings(lock.as_ref(), &preview)?;
     preview.masters(lock.as_ref())?;
     warn_without_keyring(&context, &preview.observed)?;
     let forecast = preview.forecast()?;
@@ -242,6 +244,7 @@ pub(super) async fn plan(args: &PlanArgs, global: &Global) -> Result<u8, Fault> 
         }
         format => print_json(&plan_json(all, &preview.observed), format),
     }
+    output::note(&preview.blocked_removals(&forecast));
     refuse_forbidden(&changes)?;
     refuse_breaches(&proof)?;
     if let Some(path) = &args.out {
@@ -316,6 +319,7 @@ pub(super) async fn carry_out(context: &Context, deed: Deed<'_>, global: &Global
     let lock = if next.is_some() { next.clone() } else { with_agent_here(context, context.lock()?) };
     let preview = preview(context, lock.clone()).await?.trying_again(retry);
     context.refuse_renamed(lock.as_ref())?;
+    context.refuse_fixed_settings(lock.as_ref(), &preview)?;
     preview.masters(lock.as_ref())?;
     preview.refuse_without_masters(lock.as_ref())?;
     let forecast = preview.forecast()?;
@@ -331,17 +335,19 @@ pub(super) async fn carry_out(context: &Context, deed: Deed<'_>, global: &Global
     refuse_forbidden(&changes)?;
     let proof = preview.proof((&forecast, &changes));
     refuse_breaches(&proof)?;
-    preflight(&preview.sites).await?;
+    preflight(&preview).await?;
     refuse_without_keyring(context, &preview.observed)?;
     let differs = forecast.rounds.iter().any(|round| !round.steps.is_empty());
     // What is only awaited now may lead to more than could be foreseen.
-    let leads_on = differs || forecast.progress == Progress::Pending;
+    let blocked_removals = preview.blocked_removals(&forecast);
+    let leads_on = differs || forecast.progress == Progress::Pending || !blocked_removals.is_empty();
     let asks = (leads_on || edit.is_some()) && !yes;
     // Whoever is asked has to see of what, whatever programs are told.
     if leads_on && (asks || global.output == Format::Table) {
         let opts = output::note_opts(global, preview.clock.now());
         let told = Changes { components: &changes, machines: &preview.machines };
         output::note(&plan_text((&forecast, told, &proof), &preview.observed, &opts));
+        output::note(&blocked_removals);
     }
     warn_irreversible(&changes);
     if asks {
@@ -380,7 +386,7 @@ impl Started {
         run: &str,
         (verb, global): (&str, &Global),
     ) -> Result<Self, Fault> {
-        let project = &context.project;
+        let (project, removals) = (&context.project, preview.removals());
         let mut lock = match next {
             Some(next) => next,
             None => project.lock_or_new(&context.blueprint.name)?,
@@ -412,8 +418,9 @@ impl Started {
         begun(&mut lock.applied, &makeups, &holdings);
         preview.remade.take_in(&mut lock, &preview.desired, &preview.observed);
         lock.begin_to_part(&preview.desired, &preview.observed);
+        pin_identities(&preview.sites, &mut lock).await?;
         project.write_lock(&lock)?;
-        let sites = context.sites(&lock).await?;
+        let sites = context.sites(&lock).await?.removing_only(&removals);
         let desired = Desired { retry: preview.desired.retry, ..context.desired(&lock, &sites)? };
         let desired = desired.with_keys(keys(Some(&trust))?);
         let (fleet, clock) = (fleet_of_run(context, &lock, &sites, &trust, HandOn::All)?, clock(&sites));
@@ -476,21 +483,21 @@ fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(Str
 }
 
 /// What the places themselves lack.
-pub(super) async fn site_lacks(sites: &Sites) -> Vec<SiteLack> {
+pub(super) async fn site_lacks(preview: &Preview) -> Vec<SiteLack> {
     let mut lacks = Vec::new();
-    for (site, provider) in &sites.0 {
+    for (site, provider) in &preview.sites.0 {
         let lack = |failure: Failure| SiteLack {
             site: site.to_string(),
             said: failure.message,
             remedy: failure.hint,
         };
-        lacks.extend(provider.preflight().await.into_iter().map(lack));
+        lacks.extend(provider.preflight(&preview.replacements(site)).await.into_iter().map(lack));
     }
     lacks
 }
 
-pub(super) async fn preflight(sites: &Sites) -> Result<(), Fault> {
-    let lacks = site_lacks(sites).await;
+pub(super) async fn preflight(preview: &Preview) -> Result<(), Fault> {
+    let lacks = site_lacks(preview).await;
     if lacks.is_empty() {
         return Ok(());
     }

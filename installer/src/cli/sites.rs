@@ -15,6 +15,7 @@ use castrum_provider_sim::World;
 use super::context::Context;
 use super::fault::{Fault, code};
 use super::places::{self, OpenError, Place};
+use super::safeguards::verify_identity;
 use crate::engine::Sites;
 
 impl Context {
@@ -22,7 +23,7 @@ impl Context {
     pub async fn sites(&self, lock: &Lock) -> Result<Sites, Fault> {
         self.refuse_unknown(lock)?;
         let world = World::new(lock.cluster.clone());
-        let mut sites = BTreeMap::new();
+        let mut sites = Sites::default();
         for (name, site) in &self.blueprint.sites {
             if self.is_simulated() && site.provider != places::SIM && !places::is_built_in(&site.provider) {
                 let text = format!("sites.{name}: `{}` lives in real time", site.provider);
@@ -31,13 +32,23 @@ impl Context {
             }
             let opened = self.open((name, site), lock, &world).await;
             let provider = opened.map_err(|error| self.unopened(name, error))?;
+            sites.0.insert(name.clone(), Arc::clone(&provider));
+            verify_identity(&mut sites, name, lock).await?;
             self.refuse_other_place((name, site), &provider, lock).await?;
-            sites.insert(name.clone(), provider);
         }
         for former in lock.former_sites(&self.blueprint) {
-            sites.insert(former.0.clone(), self.open_former(former, lock, &world).await?);
+            sites.0.insert(former.0.clone(), self.open_former(former, lock, &world).await?);
+            verify_identity(&mut sites, former.0, lock).await?;
         }
-        Ok(Sites(sites))
+        Ok(sites)
+    }
+
+    /// Whether the declared site `name` reports another identity than the lock file pins.
+    pub(super) async fn has_other_identity(&self, name: &str, lock: &Lock) -> bool {
+        let Some((name, site)) = self.blueprint.sites.get_key_value(name) else { return false };
+        let world = World::new(lock.cluster.clone());
+        let Ok(provider) = self.open((name, site), lock, &world).await else { return false };
+        verify_identity(&mut Sites([(name.clone(), provider)].into()), name, lock).await.is_err()
     }
 
     /// The provider of a site that is declared no more.

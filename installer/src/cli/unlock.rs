@@ -13,6 +13,7 @@ pub(super) fn unlock(args: &Unlock) -> Result<u8, Fault> {
         let text = "the state of this cluster lies in its folder, and the lock there ends with its process";
         return Err(Fault::new(code::ERROR, text).hint("end the process that the refused command named"));
     };
+    context.project.check_bucket()?;
     if let Some(lease) = shared.unlock(&args.id)? {
         output::note(&format!("broken: {}\n", told(&lease)));
         return Ok(code::DONE);

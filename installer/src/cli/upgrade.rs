@@ -34,6 +34,7 @@ pub(super) async fn upgrade(args: &Upgrade, global: &Global) -> Result<u8, Fault
     if args.images {
         let sites = context.sites(&lock).await?;
         let anew = pin_newest_images(&sites, &mut next).await.map_err(|error| pin_fault(&error))?;
+        context.accept_image_settings(&mut next);
         replace_machines(&context, &mut next, &anew).await?;
     } else if !context.is_simulated() {
         let (cache, apt) = (cache()?, Apt::default());
@@ -44,7 +45,7 @@ pub(super) async fn upgrade(args: &Upgrade, global: &Global) -> Result<u8, Fault
     if args.only.check {
         return check((&context, next), &moved, args.only.detailed_exitcode, global).await;
     }
-    if moved.is_empty() {
+    if moved.is_empty() && next.sites == lock.sites {
         output::note("Nothing is newer than what is pinned.\n");
         if is_everywhere(&context, &lock) {
             return Ok(code::DONE);
@@ -80,6 +81,7 @@ pub(super) async fn rollback(args: &Rollback, global: &Global) -> Result<u8, Fau
         if back.is_empty() {
             return Err(unable(&BackError::Nothing));
         }
+        context.accept_image_settings(&mut next);
         replace_machines(&context, &mut next, &back).await?;
     } else {
         let chosen = chosen(&context, &args.components)?;

@@ -31,6 +31,14 @@ const PATIENCE_MS: u64 = 300_000;
 type Removed = BTreeMap<ResourcePath, Timestamp>;
 
 impl Engine {
+    /// Lists the resources of the cluster, after waiting for eventually consistent providers to show recent ones.
+    pub async fn inventory(&self) -> Observed {
+        let mut observed = Observed::default();
+        self.sleep_until(self.clock.now().plus(self.stale_ms())).await;
+        self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
+        observed
+    }
+
     /// Removes everything that carries the cluster's label. It always ends; what is unconfirmed is debt.
     pub async fn destroy(&self) -> Outcome {
         let (mut observed, mut removed) = (Observed::default(), Removed::new());

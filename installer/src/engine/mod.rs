@@ -12,6 +12,7 @@
 
 mod destroy;
 mod execute;
+mod guarded;
 mod look;
 mod others;
 mod pace;
@@ -44,6 +45,7 @@ use crate::events::Events;
 pub(crate) use execute::reach;
 use execute::{Done, Effect, Failed, Job};
 pub use execute::{ProjectPort, Tickets};
+pub use guarded::identity_mismatch;
 use others::Others;
 use pace::Pace;
 pub use sites::Sites;

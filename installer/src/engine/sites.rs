@@ -32,6 +32,14 @@ impl Sites {
         late.map(|(site, _)| site.clone()).collect()
     }
 
+    /// Observes one site, including its identity. An unknown site has no resources.
+    pub async fn observe_site(&self, site: &SiteName) -> Observation {
+        match self.0.get(site) {
+            Some(provider) => look(site, &**provider).await,
+            None => Observation::default(),
+        }
+    }
+
     /// Looks at all places at once.
     pub async fn observe(&self) -> Observation {
         let mut whole = Observation::default();

@@ -76,6 +76,16 @@ pub enum ProjectError {
         /// Why.
         source: LockError,
     },
+    /// The lock file belongs to another cluster than the blueprint.
+    #[error("the lock file `{}` belongs to the cluster `{locked}`, but the blueprint declares `{declared}`", path.display())]
+    OtherCluster {
+        /// The lock file, in the project directory or in the state bucket.
+        path: PathBuf,
+        /// The name in the lock file.
+        locked: ClusterName,
+        /// The name in the blueprint.
+        declared: ClusterName,
+    },
     /// Another command is at work.
     #[error("another command is at work on this cluster: {holder}")]
     Held {
@@ -138,6 +148,8 @@ pub struct Project {
     folder: PathBuf,
     writing: Mutex<()>,
     shared: Option<Arc<Shared>>,
+    /// The cluster name in the blueprint, once that is parsed.
+    name: Option<ClusterName>,
 }
 
 impl Project {
@@ -147,7 +159,27 @@ impl Project {
             Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
             _ => PathBuf::from("."),
         };
-        Self { blueprint: blueprint.to_owned(), folder, writing: Mutex::new(()), shared: None }
+        Self { blueprint: blueprint.to_owned(), folder, writing: Mutex::new(()), shared: None, name: None }
+    }
+
+    /// Binds the project to the cluster `name`: reading the lock file of another cluster is an error from now on. The local
+    /// lock file is checked immediately, and the one in a state bucket when the bucket is first used.
+    pub fn for_cluster(self, name: &ClusterName) -> Result<Self, ProjectError> {
+        let project = Self { name: Some(name.clone()), ..self };
+        match project.lock_here() {
+            Err(error @ ProjectError::OtherCluster { .. }) => Err(error),
+            // Commands that need the lock file report other errors when they read it.
+            _ => Ok(project),
+        }
+    }
+
+    /// Fails if the state bucket is unreachable or holds the lock file of another cluster.
+    pub fn check_bucket(&self) -> Result<(), ProjectError> {
+        match self.shared.as_ref().map(|shared| self.lock_in_bucket(shared)) {
+            // A damaged lock file must not prevent `unlock` or `events`.
+            None | Some(Ok(_) | Err(ProjectError::Lock { .. })) => Ok(()),
+            Some(Err(error)) => Err(error),
+        }
     }
 
     /// The same project, with its state where the blueprint says. Nothing is asked yet.
@@ -252,6 +284,7 @@ impl Project {
 
     fn events_of(&self, last: bool) -> Result<(Vec<Event>, usize), ProjectError> {
         if let Some(shared) = &self.shared {
+            self.check_bucket()?;
             return Ok(journal::read_lines(shared.journal(last)?));
         }
         let path = self.journal_path();
@@ -281,13 +314,23 @@ impl Project {
         }
     }
 
+    fn parse_lock(&self, text: &str, path: PathBuf) -> Result<Lock, ProjectError> {
+        match (Lock::from_text(text), &self.name) {
+            (Ok(lock), Some(name)) if lock.name != *name => {
+                Err(ProjectError::OtherCluster { path, locked: lock.name, declared: name.clone() })
+            }
+            (parsed, _) => parsed.map_err(|source| ProjectError::Lock { path, source }),
+        }
+    }
+
+    fn lock_in_bucket(&self, shared: &Shared) -> Result<Option<Lock>, ProjectError> {
+        let Some(bytes) = shared.pinned(Pinned::Lock)? else { return Ok(None) };
+        let path = PathBuf::from(format!("{}/lock", shared.name()));
+        self.parse_lock(&String::from_utf8_lossy(&bytes), path).map(Some)
+    }
+
     fn lineage(&self, shared: &Shared) -> Result<Lineage, ProjectError> {
-        let there = shared.pinned(Pinned::Lock)?.map(|bytes| {
-            let text = String::from_utf8_lossy(&bytes);
-            let path = PathBuf::from(format!("{}/lock", shared.name()));
-            Lock::from_text(&text).map_err(|source| ProjectError::Lock { path, source })
-        });
-        lineage(self.lock_here()?, there.transpose()?, |here| {
+        lineage(self.lock_here()?, self.lock_in_bucket(shared)?, |here| {
             Ok(shared.was_pinned(Pinned::Lock, &Digest::of(here.to_text().as_bytes()))?)
         })
     }
@@ -299,9 +342,7 @@ impl Project {
     fn lock_here(&self) -> Result<Option<Lock>, ProjectError> {
         let path = self.lock_path();
         match fs::read_to_string(&path) {
-            Ok(text) => {
-                Lock::from_text(&text).map(Some).map_err(|source| ProjectError::Lock { path, source })
-            }
+            Ok(text) => self.parse_lock(&text, path).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(ProjectError::Read { path, source }),
         }

@@ -236,3 +236,20 @@ fn what_was_in_the_folder_before_is_taken_to_the_place() {
     ben.run(&APPLY).assert(0, &[]);
     assert_eq!(ben.lock(), lock);
 }
+
+#[test]
+fn the_state_bucket_of_another_cluster_is_refused() {
+    let peer = Peer::start();
+    let team = Team::at(peer.port, 10);
+    let (ada, ben) = (team.checkout("ada"), team.checkout("ben"));
+    ada.run(&APPLY).assert(0, &[]);
+    let blueprint = fs::read_to_string(ben.path("cluster.yaml")).expect("a blueprint");
+    fs::write(ben.path("cluster.yaml"), blueprint.replace("name: small", "name: staging")).expect("written");
+    let before = peer.dump();
+    for words in [&["status"][..], &["plan"], &APPLY, &["destroy", "--yes"], &["events"], &["unlock", "1-0"]]
+    {
+        ben.run(words).assert(24, &["belongs to the cluster `small`"]);
+    }
+    assert_eq!(peer.dump(), before);
+    assert!(!ben.path("castrum.lock").exists());
+}

@@ -5,7 +5,7 @@ use castrum_blueprints::names::ResourcePath;
 use castrum_provider::{AddressSpec, Change, Failure, Removed, ResourceSeen, Wanted};
 
 use crate::failure::fault;
-use crate::list::{Part, Scope, tagged};
+use crate::list::{Part, Scope, pending};
 use crate::network::gone;
 use crate::place::{Found, Pauses, Place, awaited, not_ready, settle};
 
@@ -22,7 +22,7 @@ pub(crate) fn judge(place: &Place, path: &ResourcePath, parts: &[Part<Address>])
     place.learn(path, ADDRESS, &kept.id);
     let mut found = Found::new(place, &kept);
     for other in others {
-        found.lacks(format!("another one was made beside it, {}", other.id));
+        found.duplicate(&other.id);
     }
     Some(found.seen())
 }
@@ -40,7 +40,7 @@ pub(crate) async fn ensure(
     if kept.is_none() {
         place.not_just_made(path, ADDRESS)?;
         let call = place.ec2.allocate_address().domain(DomainType::Vpc);
-        let made = call.tag_specifications(tagged(ResourceType::ElasticIp, &tags)).send().await;
+        let made = call.tag_specifications(pending(ResourceType::ElasticIp, &tags)).send().await;
         let made = made.map_err(fault("AllocateAddress"))?;
         place.made(path, ADDRESS, made.allocation_id().unwrap_or_default());
         change = Change::Created;

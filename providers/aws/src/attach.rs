@@ -186,7 +186,7 @@ async fn ensure_address(place: &Place, instance: &Part<Instance>, things: &Thing
 }
 
 /// The name of the `number`-th further disk, as the service wants to have one; the system names it otherwise.
-fn device(number: usize) -> Option<String> {
+pub(crate) fn device(number: usize) -> Option<String> {
     let letter = (b'f'..=b'p').nth(number)?;
     Some(format!("/dev/sd{}", char::from(letter)))
 }

@@ -346,9 +346,9 @@ mod tests {
     async fn groups_of_targets_are_learnt_from_a_look_that_shows_all_of_them() {
         let settings = serde_json::json!({ "admin": ["203.0.113.0/24"], "region": "eu-central-1" });
         let settings = Settings::read(&serde_json::from_value(settings).expect("an object")).expect("valid");
-        let (ec2, elb) = client::connect(&settings).await.expect("nobody is asked");
+        let clients = client::connect(&settings).await.expect("nobody is asked");
         let cluster = ClusterId::from_bytes([7; 6]);
-        let place = Place::new((cluster.clone(), "here".parse().expect("a name")), settings, ec2, elb);
+        let place = Place::new((cluster.clone(), "here".parse().expect("a name")), settings, clients);
         let path: ResourcePath = "here/load-balancer/edge".parse().expect("a path");
         let tags = labels::tags(&cluster, &path, &Digest::of(b"spec"), BALANCER);
         let tags = with_state(tags, &state(["t443".to_owned()].into_iter()));

@@ -72,16 +72,24 @@ pub(crate) async fn list(place: &Place, scope: Scope<'_>) -> Result<Balancers, F
         Scope::All => label.path.site == place.site,
         Scope::One(path) => label.path == *path,
     });
-    let ours = |arn: Option<String>| {
+    // Names are unique in a region, so a copy with our tags has another name than the one derived from its path.
+    let ours = |arn: Option<String>, found: Option<&str>, suffix: &str| {
         let id = arn?;
-        Some((labels.get(&id)?.clone(), id))
+        let label = labels.get(&id)?;
+        (found?.strip_suffix(suffix)? == name(&place.cluster, &label.path)).then(|| (label.clone(), id))
     };
-    let balancers = balancers.into_iter().filter_map(|it| Some((ours(it.load_balancer_arn.clone())?, it)));
+    let balancers = balancers
+        .into_iter()
+        .filter_map(|it| Some((ours(it.load_balancer_arn.clone(), it.load_balancer_name(), "")?, it)));
     let balancers = balancers.map(|((label, id), it)| async move {
         let listeners = listeners(place, &id).await?;
         Ok::<_, Failure>(Part { label, id, it: Balancer { it, listeners } })
     });
-    let targets = targets.into_iter().filter_map(|it| Some((ours(it.target_group_arn.clone())?, it)));
+    let targets = targets.into_iter().filter_map(|it| {
+        let protocol = it.protocol()?.as_str().get(..1)?.to_lowercase();
+        let suffix = format!("-{protocol}{}", it.port()?);
+        Some((ours(it.target_group_arn.clone(), it.target_group_name(), &suffix)?, it))
+    });
     let targets = targets.map(|((label, id), it)| async move {
         let machines = registered(place, &id).await?;
         Ok::<_, Failure>(Part { label, id, it: Targets { it, machines } })

@@ -16,10 +16,15 @@ use crate::settings::Settings;
 const CONNECT: Duration = Duration::from_secs(5);
 const CALL: Duration = Duration::from_secs(30);
 
+/// One client for each service.
+pub(crate) struct Clients {
+    pub(crate) ec2: aws_sdk_ec2::Client,
+    pub(crate) elb: aws_sdk_elasticloadbalancingv2::Client,
+    pub(crate) sts: aws_sdk_sts::Client,
+}
+
 /// The clients, by the settings of the site and what the environment and the profile of whoever runs this say.
-pub(crate) async fn connect(
-    settings: &Settings,
-) -> Result<(aws_sdk_ec2::Client, aws_sdk_elasticloadbalancingv2::Client), Failure> {
+pub(crate) async fn connect(settings: &Settings) -> Result<Clients, Failure> {
     let ring = tls::Provider::Rustls(tls::rustls_provider::CryptoMode::Ring);
     let http = aws_smithy_http_client::Builder::new().tls_provider(ring).build_https();
     let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT).operation_attempt_timeout(CALL).build();
@@ -38,5 +43,9 @@ pub(crate) async fn connect(
         return Err(invalid("no region is named for provider `aws`".to_owned())
             .with_hint("set `region: eu-central-1` or another one for the site, or AWS_REGION"));
     }
-    Ok((aws_sdk_ec2::Client::new(&config), aws_sdk_elasticloadbalancingv2::Client::new(&config)))
+    Ok(Clients {
+        ec2: aws_sdk_ec2::Client::new(&config),
+        elb: aws_sdk_elasticloadbalancingv2::Client::new(&config),
+        sts: aws_sdk_sts::Client::new(&config),
+    })
 }

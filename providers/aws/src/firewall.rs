@@ -6,7 +6,7 @@ use castrum_provider::{Change, Failure, FirewallSpec, Removed, ResourceSeen, Wan
 
 use crate::failure::fault;
 use crate::labels::with_state;
-use crate::list::{Part, Scope, filter, tagged};
+use crate::list::{Part, Scope, filter, pending};
 use crate::network::{VPC, WORLD, gone};
 use crate::place::{Found, Pauses, Place, awaited, change_of, not_ready, settle, taken_name};
 use crate::rules::{self, Rule, Rules, Source};
@@ -43,7 +43,7 @@ pub(crate) fn judge(
     place.learn(path, GROUP, &group.id);
     let mut found = Found::new(place, &group);
     for other in others {
-        found.lacks(format!("another one was made beside it, {}", other.id));
+        found.lacks(format!("it has the duplicate {}", other.id));
     }
     let (told, there) = (group.label.state.as_deref().unwrap_or_default(), ingress(&group.it));
     let (rules, _) = told.split_once(' ').unwrap_or((told, ""));
@@ -133,7 +133,7 @@ async fn create(
         .group_name(&name)
         .description(format!("Castrum: {purpose}"))
         .vpc_id(vpc);
-    let call = call.tag_specifications(tagged(ResourceType::SecurityGroup, &place.tags(wanted, GROUP)));
+    let call = call.tag_specifications(pending(ResourceType::SecurityGroup, &place.tags(wanted, GROUP)));
     let made = call.send().await.map_err(fault("CreateSecurityGroup"));
     let double = matches!(&made, Err(fault) if fault.is(&["InvalidGroup.Duplicate"]));
     if !double {

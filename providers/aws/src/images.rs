@@ -1,7 +1,7 @@
 //! Machine images: the newest of a release, and what has to be known of one to start from it.
 
 use async_trait::async_trait;
-use aws_sdk_ec2::types::Image;
+use aws_sdk_ec2::types::{Image, ImageState};
 use castrum_provider::{Failure, Images};
 
 use crate::failure::fault;
@@ -62,11 +62,15 @@ pub(crate) async fn root_of(place: &Place, id: &str) -> Result<Root, Failure> {
     let found = place.ec2.describe_images().image_ids(id).send().await.map_err(fault("DescribeImages"));
     let found = match found {
         Err(fault) if fault.is(&["InvalidAMIID*"]) => None,
-        found => found?.images.unwrap_or_default().into_iter().next(),
+        found => found?
+            .images
+            .unwrap_or_default()
+            .into_iter()
+            .find(|image| image.state() == Some(&ImageState::Available)),
     };
     let image = found.ok_or_else(|| {
         invalid(format!("there is no image `{id}` in the region"))
-            .with_hint("images are of one region; remove the image from the lock file, to look it up anew")
+            .with_hint("run `castrum upgrade --images` to pin the newest image")
     })?;
     let root = root(&image);
     lock(&place.roots).insert(id.to_owned(), root.clone());

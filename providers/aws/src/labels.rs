@@ -11,6 +11,10 @@ const SPEC: &str = "castrum-spec";
 const PART: &str = "castrum-part";
 /// What the resource was put to, to tell later whether somebody else changed it.
 const STATE: &str = "castrum-state";
+/// The ID of the resource itself. A copy has another ID than its copied tag says, which proves that Castrum did not create it.
+const ID: &str = "castrum-id";
+/// The value of [`ID`] from the call that creates a resource until the end of its `ensure`.
+pub(crate) const PENDING: &str = "pending";
 /// What the console of the service shows.
 const NAME: &str = "Name";
 
@@ -28,6 +32,7 @@ pub(crate) struct Label {
     pub(crate) state: Option<String>,
     part: Option<String>,
     name: Option<String>,
+    id: Option<String>,
 }
 
 /// The name that people see.
@@ -52,7 +57,23 @@ pub(crate) fn with_state(mut tags: Tags, state: &str) -> Tags {
     tags
 }
 
+/// Adds the ID tag.
+pub(crate) fn with_id(mut tags: Tags, id: &str) -> Tags {
+    tags.insert(ID, id.to_owned());
+    tags
+}
+
 impl Label {
+    /// Whether the creation of the resource has not been completed yet.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.id.as_deref() == Some(PENDING)
+    }
+
+    /// Whether Castrum wrote these tags to the resource `id`, as opposed to somebody copying them there.
+    pub(crate) fn belongs_to(&self, id: &str) -> bool {
+        self.is_pending() || self.id.as_deref() == Some(id)
+    }
+
     /// What the tags say, if they say that the thing belongs to the cluster.
     pub(crate) fn read<'a>(
         cluster: &ClusterId,
@@ -69,6 +90,7 @@ impl Label {
             state: owned(STATE),
             part: owned(PART),
             name: owned(NAME),
+            id: owned(ID),
         })
     }
 
@@ -86,6 +108,7 @@ impl Label {
     /// What somebody changed about the tags, as far as they tell it themselves.
     pub(crate) fn drift(&self, cluster: &ClusterId) -> Option<&'static str> {
         match (&self.name, &self.spec) {
+            _ if self.is_pending() => Some("its creation is not complete"),
             (Some(found), Some(_)) if *found == name(cluster, &self.path) => None,
             (_, None) => Some("its tag `castrum-spec` is gone"),
             _ => Some("its tag `Name` is another one than it was made with"),

@@ -10,19 +10,35 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use castrum_blueprints::boot::USER_DATA_LIMIT;
 use castrum_blueprints::names::Role;
+use castrum_blueprints::resource::MachineSettings;
 use castrum_provider::{BootData, Failure, MachineSpec, Wanted};
 
 use crate::attach::Things;
 use crate::failure::fault;
 use crate::images::{image_of, root_of};
-use crate::list::{Part, Scope, tagged};
+use crate::list::{Part, Scope, pending, tagged};
 use crate::machine::{INSTANCE, alive, living};
 use crate::place::{LIVES, Pauses, Place, invalid, not_ready};
+use crate::settings::Settings;
 use crate::types;
 use crate::volume::gib;
 
+fn is_spot(settings: &Settings, role: Role) -> bool {
+    settings.spot && role != Role::Master
+}
+
+/// The site settings that are fixed when an instance of `role` is launched.
+pub(crate) fn machine_settings(settings: &Settings, role: Role) -> MachineSettings {
+    let values = [
+        ("instanceProfile", settings.instance_profile.as_deref()),
+        ("instanceType", settings.instance_type.of(role)),
+        ("spot", is_spot(settings, role).then_some("true")),
+    ];
+    values.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))).collect()
+}
+
 /// The type that a machine becomes: the one that the site names, or the smallest that fits.
-pub(crate) fn type_of(place: &Place, wanted: &Wanted, spec: &MachineSpec) -> Result<String, Failure> {
+pub(crate) fn type_of(place: &Place, spec: &MachineSpec) -> Result<String, Failure> {
     if let Some(named) = place.settings.instance_type.of(spec.role) {
         return Ok(named.to_owned());
     }
@@ -30,7 +46,7 @@ pub(crate) fn type_of(place: &Place, wanted: &Wanted, spec: &MachineSpec) -> Res
     types::choose(size).map(str::to_owned).ok_or_else(|| {
         let text = format!(
             "no type of instance has {} processors and {} MiB of memory, as `{}` needs",
-            size.cpus, size.memory_mib, wanted.path
+            size.cpus, size.memory_mib, spec.node
         );
         invalid(text).with_hint("make it smaller, or name a type with `instanceType` of the site")
     })
@@ -69,7 +85,7 @@ async fn request(
     let metadata = InstanceMetadataOptionsRequest::builder().http_tokens(HttpTokensState::Required);
     let metadata =
         metadata.http_put_response_hop_limit(2).http_endpoint(InstanceMetadataEndpointState::Enabled);
-    let kind = InstanceType::from(type_of(place, wanted, spec)?.as_str());
+    let kind = InstanceType::from(type_of(place, spec)?.as_str());
     let call = place.ec2.run_instances().min_count(1).max_count(1).image_id(image).instance_type(kind);
     let call = call.metadata_options(metadata.build());
     let call =
@@ -81,18 +97,15 @@ async fn request(
     let profile = place.settings.instance_profile.as_ref();
     let profile = profile.map(|name| IamInstanceProfileSpecification::builder().name(name).build());
     let call = call.set_placement(placement).set_iam_instance_profile(profile);
-    let spot = place.settings.spot && spec.role != Role::Master;
+    let spot = is_spot(&place.settings, spec.role);
     let market = InstanceMarketOptionsRequest::builder().market_type(MarketType::Spot).build();
     let call = call.set_instance_market_options(spot.then_some(market));
-    let mut parts = vec![
-        (ResourceType::Instance, INSTANCE),
-        (ResourceType::Volume, "root-disk"),
-        (ResourceType::NetworkInterface, "interface"),
-    ];
+    let mut parts = vec![(ResourceType::Volume, "root-disk"), (ResourceType::NetworkInterface, "interface")];
     if spot {
         parts.push((ResourceType::SpotInstancesRequest, "spot-request"));
     }
-    let tags = parts.into_iter().map(|(kind, part)| tagged(kind, &place.tags(wanted, part))).collect();
+    let mut tags = vec![pending(ResourceType::Instance, &place.tags(wanted, INSTANCE))];
+    tags.extend(parts.into_iter().map(|(kind, part)| tagged(kind, &place.tags(wanted, part))));
     Ok(call.set_tag_specifications(Some(tags)))
 }
 

@@ -2,14 +2,15 @@
 
 use aws_sdk_ec2::types::{
     Address, Filter, Instance, InstanceState, InstanceStateName, InternetGateway, KeyPairInfo, NatGateway,
-    NetworkInterface, PlacementGroup, Reservation, ResourceType, RouteTable, SecurityGroup, Subnet, Tag,
-    TagSpecification, Volume, Vpc,
+    PlacementGroup, Reservation, ResourceType, RouteTable, SecurityGroup, Subnet, Tag, TagSpecification,
+    Volume, Vpc,
 };
 use castrum_blueprints::names::ResourcePath;
 use castrum_provider::{CLUSTER_LABEL, Failure, RESOURCE_LABEL};
 
 use crate::failure::fault;
-use crate::labels::{Label, Tags};
+use crate::labels::{Label, PENDING, Tags, with_id};
+use crate::machine::INSTANCE;
 use crate::place::{Place, lock};
 
 /// One thing of ours, as it was listed.
@@ -62,9 +63,27 @@ pub(crate) fn tagged(kind: ResourceType, tags: &Tags) -> TagSpecification {
     TagSpecification::builder().resource_type(kind).set_tags(Some(ec2_tags(tags))).build()
 }
 
-/// What is ours of things with tags and an id.
+/// The tags for creating a resource that proves its ownership by the ID tag; [`Place::retag`] completes them.
+pub(crate) fn pending(kind: ResourceType, tags: &Tags) -> TagSpecification {
+    tagged(kind, &with_id(tags.clone(), PENDING))
+}
+
+/// The resources that Castrum created, without copies that merely carry their tags.
 fn ours<T>(
-    (place, scope): (&Place, Scope<'_>),
+    place: &Place,
+    scope: Scope<'_>,
+    things: Vec<T>,
+    of: impl Fn(&T) -> (&[Tag], Option<&str>),
+) -> Vec<Part<T>> {
+    let mut parts = labelled(place, scope, things, of);
+    parts.retain(|part| part.label.belongs_to(&part.id));
+    parts
+}
+
+/// The resources that carry the cluster's tags, including copies.
+fn labelled<T>(
+    place: &Place,
+    scope: Scope<'_>,
     things: Vec<T>,
     of: impl Fn(&T) -> (&[Tag], Option<&str>),
 ) -> Vec<Part<T>> {
@@ -93,7 +112,7 @@ macro_rules! paged {
                     let call = self.ec2.$call().set_filters(Some(self.filters(scope)));
                     let found: Result<Vec<$type>, _> = call.into_paginator().items().send().collect().await;
                     let found = found.map_err(fault($operation))?;
-                    Ok(ours((self, scope), found, |it| (it.tags(), it.$id())))
+                    Ok(ours(self, scope, found, |it| (it.tags(), it.$id())))
                 }
             )*
         }
@@ -106,7 +125,7 @@ paged! {
     route_tables, describe_route_tables, "DescribeRouteTables", RouteTable, route_table_id;
     subnets, describe_subnets, "DescribeSubnets", Subnet, subnet_id;
     groups, describe_security_groups, "DescribeSecurityGroups", SecurityGroup, group_id;
-    volumes, describe_volumes, "DescribeVolumes", Volume, volume_id;
+    tagged_volumes, describe_volumes, "DescribeVolumes", Volume, volume_id;
 }
 
 impl Place {
@@ -118,12 +137,21 @@ impl Place {
         filters
     }
 
+    /// Data volumes. Castrum creates them empty, so one with a source is a copy even if its ID tag is still pending.
+    pub(crate) async fn volumes(&self, scope: Scope<'_>) -> Result<Vec<Part<Volume>>, Failure> {
+        let has_source =
+            |it: &Volume| [it.snapshot_id(), it.source_volume_id()].iter().flatten().any(|id| !id.is_empty());
+        let mut volumes = self.tagged_volumes(scope).await?;
+        volumes.retain(|volume| !(volume.label.is_pending() && has_source(&volume.it)));
+        Ok(volumes)
+    }
+
     /// NAT gateways, also those that are gone or going, which are shown for about an hour.
     pub(crate) async fn nat_gateways(&self, scope: Scope<'_>) -> Result<Vec<Part<NatGateway>>, Failure> {
         let call = self.ec2.describe_nat_gateways().set_filter(Some(self.filters(scope)));
         let found: Result<Vec<NatGateway>, _> = call.into_paginator().items().send().collect().await;
         let found = found.map_err(fault("DescribeNatGateways"))?;
-        Ok(ours((self, scope), found, |it| (it.tags(), it.nat_gateway_id())))
+        Ok(ours(self, scope, found, |it| (it.tags(), it.nat_gateway_id())))
     }
 
     /// Instances, also those that are gone or going, which are shown for about an hour.
@@ -135,7 +163,12 @@ impl Place {
                 instance.state = Some(InstanceState::builder().name(InstanceStateName::Terminated).build());
             }
         }
-        Ok(ours((self, scope), found, |it| (it.tags(), it.instance_id())))
+        let mut instances = ours(self, scope, found, |it| (it.tags(), it.instance_id()));
+        // While the ID tag is pending, the client token distinguishes the instance from a clone.
+        let has_our_token =
+            |it: &Instance| it.client_token().is_some_and(|token| token.contains(&format!("-{INSTANCE}-")));
+        instances.retain(|instance| !instance.label.is_pending() || has_our_token(&instance.it));
+        Ok(instances)
     }
 
     /// Whether instances of anybody are there to which all the filters apply, the first of them.
@@ -151,20 +184,12 @@ impl Place {
         Ok(found.into_iter().flat_map(|reservation| reservation.instances.unwrap_or_default()).collect())
     }
 
-    /// Network interfaces.
-    pub(crate) async fn interfaces(&self, scope: Scope<'_>) -> Result<Vec<Part<NetworkInterface>>, Failure> {
-        let call = self.ec2.describe_network_interfaces().set_filters(Some(self.filters(scope)));
-        let found: Result<Vec<NetworkInterface>, _> = call.into_paginator().items().send().collect().await;
-        let found = found.map_err(fault("DescribeNetworkInterfaces"))?;
-        Ok(ours((self, scope), found, |it| (it.tag_set(), it.network_interface_id())))
-    }
-
     /// Elastic addresses.
     pub(crate) async fn addresses(&self, scope: Scope<'_>) -> Result<Vec<Part<Address>>, Failure> {
         let call = self.ec2.describe_addresses().set_filters(Some(self.filters(scope)));
         let found = call.send().await.map_err(fault("DescribeAddresses"))?;
         let found = found.addresses.unwrap_or_default();
-        Ok(ours((self, scope), found, |it| (it.tags(), it.allocation_id())))
+        Ok(ours(self, scope, found, |it| (it.tags(), it.allocation_id())))
     }
 
     /// Key pairs.
@@ -172,7 +197,10 @@ impl Place {
         let call = self.ec2.describe_key_pairs().set_filters(Some(self.filters(scope)));
         let found = call.include_public_key(true).send().await.map_err(fault("DescribeKeyPairs"))?;
         let found = found.key_pairs.unwrap_or_default();
-        Ok(ours((self, scope), found, |it| (it.tags(), it.key_pair_id())))
+        let mut keys = labelled(self, scope, found, |it| (it.tags(), it.key_pair_id()));
+        // Names are unique in a region, so a copy has another one.
+        keys.retain(|key| key.it.key_name() == Some(&self.name(&key.label.path)));
+        Ok(keys)
     }
 
     /// Placement groups that are not being deleted.
@@ -182,6 +210,9 @@ impl Place {
         let mut found = found.placement_groups.unwrap_or_default();
         found.retain(|group| group.state().is_none_or(|state| !state.as_str().starts_with("delet")));
         // The group's name is what machines are given.
-        Ok(ours((self, scope), found, |it| (it.tags(), it.group_name())))
+        let mut groups = labelled(self, scope, found, |it| (it.tags(), it.group_name()));
+        // Names are unique in a region, so a copy has another one.
+        groups.retain(|group| group.id == self.name(&group.label.path));
+        Ok(groups)
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use aws_sdk_ec2::types::{Instance, InternetGateway, NatGateway, RouteTable, Subnet, Volume, Vpc};
+use aws_sdk_ec2::types::{Instance, InternetGateway, NatGateway, RouteTable, Subnet, Vpc};
 use castrum_blueprints::names::{ResourceKind, ResourcePath, Timestamp};
 use castrum_provider::{Blind, Failure, Observation, ResourceSeen, now};
 
@@ -55,7 +55,7 @@ impl Look<'_> {
     }
 
     /// The observation that the contract asks for. Where nothing could be listed, the whole site is dark.
-    fn observation(self, taken_at: Timestamp) -> Observation {
+    fn observation(self, identity: String, taken_at: Timestamp) -> Observation {
         let site = &self.place.site;
         let dark = self.blind.len() == KINDS.len()
             || self.blind.iter().any(|(_, failure)| is_about_credentials(failure));
@@ -73,7 +73,7 @@ impl Look<'_> {
                 .collect()
             }
         };
-        Observation { seen: self.seen, blind, taken_at }
+        Observation { seen: self.seen, blind, identity: Some(identity), taken_at }
     }
 }
 
@@ -97,6 +97,13 @@ fn all<T>(listed: &Result<Vec<Part<T>>, Failure>) -> Result<&[Part<T>], &Failure
 /// Looks at everything.
 pub(crate) async fn observe(place: &Place) -> Observation {
     let (taken_at, scope) = (now(), Scope::All);
+    let identity = match place.identity().await {
+        Ok(identity) => identity,
+        Err(failure) => {
+            let blind = vec![Blind { site: place.site.clone(), kind: None, reason: failure.message }];
+            return Observation { blind, taken_at, ..Observation::default() };
+        }
+    };
     let (
         vpcs,
         internet,
@@ -134,8 +141,8 @@ pub(crate) async fn observe(place: &Place) -> Observation {
     look.simple(ResourceKind::Volume, all(&volumes), volume::judge);
     look.balancers(balancers.as_ref());
     let around = Around { addresses: addresses.as_deref().ok(), balancers: balancers.as_ref().ok() };
-    look.machines((all(&instances), all(&volumes)), around);
-    look.observation(taken_at)
+    look.machines(all(&instances), around);
+    look.observation(identity, taken_at)
 }
 
 type Listed<'a, T> = Result<&'a [Part<T>], &'a Failure>;
@@ -198,23 +205,14 @@ impl Look<'_> {
         }
     }
 
-    fn machines(
-        &mut self,
-        (instances, disks): (Listed<'_, Instance>, Listed<'_, Volume>),
-        around: Around<'_>,
-    ) {
+    fn machines(&mut self, instances: Listed<'_, Instance>, around: Around<'_>) {
         let kind = ResourceKind::Machine;
         let instances = match instances {
             Ok(instances) => instances,
             Err(failure) => return self.blind.push((kind, failure.clone())),
         };
-        // Where disks cannot be listed, only one that was left alone is missed, and volumes are blind already.
-        let disks = disks.unwrap_or_default();
-        let mut all = paths(kind, instances);
-        all.extend(paths(kind, disks));
-        for path in all {
-            let (instances, disks) = (of(&path, instances), of(&path, disks));
-            self.add(machine::judge(self.place, &path, (&instances, &disks), around));
+        for path in paths(kind, instances) {
+            self.add(machine::judge(self.place, &path, &of(&path, instances), around));
         }
     }
 }

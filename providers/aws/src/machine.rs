@@ -1,7 +1,7 @@
 //! A machine: an instance, with its root disk and its network interface, and what it is attached to.
 
 use aws_sdk_ec2::primitives::DateTime;
-use aws_sdk_ec2::types::{Instance, InstanceStateName, Volume, VolumeState};
+use aws_sdk_ec2::types::{Instance, InstanceStateName, Volume};
 use castrum_blueprints::names::{ResourcePath, Timestamp};
 use castrum_provider::{
     Change, Failure, MachineSeen, MachineSpec, PowerState, Removed, ResourceSeen, Wanted,
@@ -13,8 +13,8 @@ use crate::labels::with_state;
 use crate::launch::{launch, type_of};
 use crate::list::{Part, Scope};
 use crate::network::gone;
-use crate::place::{Found, Pauses, Place, awaited, change_of, invalid, lock, not_ready};
-use crate::volume::{self, gib};
+use crate::place::{Found, Pauses, Place, awaited, change_of, invalid, lock, not_ready, require_disposable};
+use crate::volume::gib;
 
 pub(crate) const INSTANCE: &str = "instance";
 
@@ -27,10 +27,10 @@ pub(crate) fn alive(instance: &Instance) -> bool {
     !matches!(state(instance), Some(InstanceStateName::Terminated | InstanceStateName::ShuttingDown))
 }
 
-/// Those that are alive, the oldest first.
+/// Those that are alive: completely created ones first, then by age.
 pub(crate) fn living(instances: &[Part<Instance>]) -> Vec<&Part<Instance>> {
     let mut living: Vec<_> = instances.iter().filter(|instance| alive(&instance.it)).collect();
-    living.sort_by_key(|instance| (made_at(&instance.it), instance.id.clone()));
+    living.sort_by_key(|instance| (instance.label.is_pending(), made_at(&instance.it), instance.id.clone()));
     living
 }
 
@@ -66,22 +66,19 @@ fn machine(instance: &Instance) -> MachineSeen {
     }
 }
 
-/// What the parts are as one resource; `disks` are root disks.
+/// What the parts are as one resource.
 pub(crate) fn judge(
     place: &Place,
     path: &ResourcePath,
-    (instances, disks): (&[Part<Instance>], &[Part<Volume>]),
+    instances: &[Part<Instance>],
     around: Around<'_>,
 ) -> Option<ResourceSeen> {
     let living = living(instances);
-    let Some((instance, others)) = living.split_first() else {
-        let left = disks.iter().find(|disk| disk.it.state() == Some(&VolumeState::Available));
-        return left.map(|disk| Found::remnant(path, &disk.id, "root disk").seen());
-    };
+    let (instance, others) = living.split_first()?;
     place.learn(path, INSTANCE, &instance.id);
     let mut found = Found::new(place, instance);
     for other in others {
-        found.lacks(format!("another one was made beside it, {}", other.id));
+        found.stateful_duplicate(other);
     }
     found.must(state(&instance.it) != Some(&InstanceStateName::Pending), "it is being made");
     for drift in attach::drift(instance, around) {
@@ -93,7 +90,7 @@ pub(crate) fn judge(
 /// The machine as it is now.
 async fn look(place: &Place, path: &ResourcePath) -> Result<Option<ResourceSeen>, Failure> {
     let instances = place.instances(Scope::One(path)).await?;
-    Ok(judge(place, path, (&instances, &[]), Around::default()))
+    Ok(judge(place, path, &instances, Around::default()))
 }
 
 /// Makes the machine, or repairs what is not as declared.
@@ -112,6 +109,7 @@ pub(crate) async fn ensure(
         touched |= ensure_kind(place, wanted, spec, (instance, &things)).await?;
         for other in others {
             // Made by two at a time, or by a call that was taken for lost; this one nobody counts with.
+            require_disposable(other)?;
             terminate(place, &[&other.id]).await?;
             touched = true;
         }
@@ -153,7 +151,7 @@ async fn ensure_kind(
         return Ok(false);
     }
     let (now, needed) =
-        (instance.it.instance_type().map_or("?", |kind| kind.as_str()), type_of(place, wanted, spec)?);
+        (instance.it.instance_type().map_or("?", |kind| kind.as_str()), type_of(place, spec)?);
     if now != needed {
         let text = format!(
             "`{path}` is of the type {now}, and its size needs {needed}: it would have to be stopped"
@@ -218,7 +216,7 @@ async fn terminate(place: &Place, ids: &[&String]) -> Result<(), Failure> {
     gone(call.send().await.map_err(fault("TerminateInstances")).map(drop))
 }
 
-/// Removes the machine with its root disk and its interface; its address and its volumes stay.
+/// Terminates the instance. EC2 deletes its root disk and its interface with it; its address and its volumes stay.
 pub(crate) async fn remove(place: &Place, path: &ResourcePath) -> Result<Removed, Failure> {
     let mut all = place.instances(Scope::One(path)).await?;
     let there = living(&all);
@@ -232,38 +230,15 @@ pub(crate) async fn remove(place: &Place, path: &ResourcePath) -> Result<Removed
         terminate(place, &ids).await?;
     }
     let terminated = |it: &Part<Instance>| state(&it.it) == Some(&InstanceStateName::Terminated);
-    let mut existed = all.iter().any(|it| !terminated(it));
+    let existed = all.iter().any(|it| !terminated(it));
     let mut pauses = Pauses::new();
     while !all.iter().all(terminated) {
         pauses.pause(|| format!("`{path}` is being removed")).await?;
         all = place.instances(Scope::One(path)).await?;
     }
     lock(&place.terminated).extend(all.into_iter().map(|instance| instance.id));
-    existed |= sweep(place, path).await?;
     place.removed(path);
     Ok(if existed { Removed::Removed } else { Removed::Absent })
-}
-
-/// Removes what an instance may leave. Whether there was anything.
-async fn sweep(place: &Place, path: &ResourcePath) -> Result<bool, Failure> {
-    let mut existed = false;
-    for interface in place.interfaces(Scope::One(path)).await? {
-        existed = true;
-        let call = place.ec2.delete_network_interface().network_interface_id(&interface.id);
-        gone(call.send().await.map_err(fault("DeleteNetworkInterface")).map(drop))?;
-    }
-    let mut pauses = Pauses::new();
-    loop {
-        let disks = place.volumes(Scope::One(path)).await?;
-        if disks.is_empty() {
-            return Ok(existed);
-        }
-        existed = true;
-        for disk in disks.iter().filter(|disk| disk.it.state() == Some(&VolumeState::Available)) {
-            volume::delete(place, &disk.id).await?;
-        }
-        pauses.pause(|| format!("the root disk of `{path}` is being removed")).await?;
-    }
 }
 
 /// The living instance of a machine.

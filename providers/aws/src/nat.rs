@@ -6,7 +6,7 @@ use castrum_provider::{Failure, Wanted};
 
 use crate::address::ADDRESS;
 use crate::failure::fault;
-use crate::list::{Part, Scope, tagged};
+use crate::list::{Part, Scope, pending};
 use crate::network::gone;
 use crate::place::{Found, LIVES, Pauses, Place, not_ready, settle};
 
@@ -88,7 +88,7 @@ async fn create(
 ) -> Result<Part<NatGateway>, Failure> {
     let path = &wanted.path;
     for life in 0..LIVES {
-        let tags = tagged(ResourceType::Natgateway, &place.tags(wanted, GATEWAY));
+        let tags = pending(ResourceType::Natgateway, &place.tags(wanted, GATEWAY));
         let call = place.ec2.create_nat_gateway().subnet_id(subnet).allocation_id(allocation_id);
         let call = call.tag_specifications(tags).client_token(place.token(wanted, GATEWAY, life));
         let id = match call.send().await.map_err(fault("CreateNatGateway")) {

@@ -8,7 +8,7 @@ use castrum_blueprints::names::{ClusterId, ResourcePath};
 use castrum_provider::{Change, Failure, NetworkSpec, Removed, ResourceSeen, Wanted};
 
 use crate::failure::{NOT_FOUND, fault};
-use crate::list::{Part, Scope, filter, tagged};
+use crate::list::{Part, Scope, filter, pending};
 use crate::place::{Found, LIVES, Pauses, Place, awaited, invalid, not_ready, settle};
 
 pub(crate) const VPC: &str = "vpc";
@@ -65,7 +65,7 @@ pub(crate) fn judge(place: &Place, path: &ResourcePath, parts: &Parts) -> Option
     place.learn(path, VPC, &vpc.id);
     let mut found = Found::new(place, &vpc);
     for other in others {
-        found.lacks(format!("another one was made beside it, {}", other.id));
+        found.duplicate(&other.id);
     }
     found.must(vpc.it.state() != Some(&VpcState::Pending), "it is being made");
     let gateway = parts.gateways.iter().find(|gateway| attached(&gateway.it) == Some(&vpc.id));
@@ -130,7 +130,7 @@ async fn ensure_vpc(
     let (mut kept, mut rest) = choose(before);
     if kept.is_none() {
         place.not_just_made(path, VPC)?;
-        let tags = tagged(ResourceType::Vpc, &place.tags(wanted, VPC));
+        let tags = pending(ResourceType::Vpc, &place.tags(wanted, VPC));
         let made = place.ec2.create_vpc().cidr_block(&cidr).tag_specifications(tags).send().await;
         let made = made.map_err(fault("CreateVpc"))?;
         place.made(path, VPC, made.vpc().and_then(Vpc::vpc_id).unwrap_or_default());
@@ -190,7 +190,7 @@ async fn ensure_gateway(
     let (mut kept, mut rest) = settle(place.internet_gateways(Scope::One(path)).await?, here);
     if kept.is_none() {
         place.not_just_made(path, GATEWAY)?;
-        let tags = tagged(ResourceType::InternetGateway, &place.tags(wanted, GATEWAY));
+        let tags = pending(ResourceType::InternetGateway, &place.tags(wanted, GATEWAY));
         let made = place.ec2.create_internet_gateway().tag_specifications(tags).send().await;
         let made = made.map_err(fault("CreateInternetGateway"))?;
         let id = made.internet_gateway().and_then(InternetGateway::internet_gateway_id).unwrap_or_default();
@@ -266,7 +266,7 @@ pub(crate) async fn own_table(
         if kept.is_some() {
             break;
         }
-        let tags = tagged(ResourceType::RouteTable, &place.tags(wanted, part));
+        let tags = pending(ResourceType::RouteTable, &place.tags(wanted, part));
         let call = place.ec2.create_route_table().vpc_id(vpc).tag_specifications(tags);
         match call
             .client_token(place.token(wanted, part, life))

@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName};
 use castrum_provider::{Change, Failure, FailureClass, ResourceSeen, Wanted, idempotency_key};
+use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
+use crate::client::Clients;
 use crate::failure::fault;
 use crate::labels::{self, Label, Tags};
 use crate::list::{Part, ec2_tags};
@@ -23,6 +25,8 @@ pub(crate) struct Place {
     pub(crate) settings: Settings,
     pub(crate) ec2: aws_sdk_ec2::Client,
     pub(crate) elb: aws_sdk_elasticloadbalancingv2::Client,
+    sts: aws_sdk_sts::Client,
+    identity: OnceCell<String>,
     /// The ids of resources by their path and part.
     known: Mutex<BTreeMap<(ResourcePath, &'static str), String>>,
     /// What this process made, and when: a listing may not show it yet.
@@ -49,8 +53,7 @@ impl Place {
     pub(crate) fn new(
         (cluster, site): (ClusterId, SiteName),
         settings: Settings,
-        ec2: aws_sdk_ec2::Client,
-        elb: aws_sdk_elasticloadbalancingv2::Client,
+        Clients { ec2, elb, sts }: Clients,
     ) -> Self {
         Self {
             cluster,
@@ -58,6 +61,8 @@ impl Place {
             settings,
             ec2,
             elb,
+            sts,
+            identity: OnceCell::new(),
             known: Mutex::default(),
             fresh: Mutex::default(),
             buried: Mutex::default(),
@@ -67,6 +72,18 @@ impl Place {
             roots: Mutex::default(),
             locks: Mutex::default(),
         }
+    }
+
+    /// The account and the region that the clients use. `GetCallerIdentity` needs no IAM permission.
+    pub(crate) async fn identity(&self) -> Result<String, Failure> {
+        let read = async || {
+            let caller = self.sts.get_caller_identity().send().await.map_err(fault("GetCallerIdentity"))?;
+            match (caller.account(), self.ec2.config().region()) {
+                (Some(account), Some(region)) => Ok(format!("account {account}, region {region}")),
+                _ => Err(invalid("GetCallerIdentity returned no account".to_owned())),
+            }
+        };
+        self.identity.get_or_try_init(read).await.cloned()
     }
 
     /// Changes of one resource come one after the other.
@@ -151,12 +168,13 @@ impl Place {
         since.elapsed() >= self.stale() * 6
     }
 
-    /// Gives a thing the tags that it shall have. Whether it had others.
+    /// Gives a thing the tags that it shall have, and replaces a pending ID tag with its ID. Whether it had others.
     pub(crate) async fn retag(&self, id: &str, label: &Label, tags: &Tags) -> Result<bool, Failure> {
-        if label.carries(tags) {
+        if label.carries(tags) && !label.is_pending() {
             return Ok(false);
         }
-        let call = self.ec2.create_tags().resources(id).set_tags(Some(ec2_tags(tags)));
+        let tags = if label.is_pending() { labels::with_id(tags.clone(), id) } else { tags.clone() };
+        let call = self.ec2.create_tags().resources(id).set_tags(Some(ec2_tags(&tags)));
         call.send().await.map_err(fault("CreateTags"))?;
         Ok(true)
     }
@@ -215,12 +233,13 @@ pub(crate) fn awaited(path: &ResourcePath, seen: Option<&ResourceSeen>) -> Strin
     format!("`{path}` is not ready: {}", note.unwrap_or("it is not in the listing yet"))
 }
 
-/// Of several under one label the one that stays: one that is used, then the first by its id. The others come after it.
+/// Of several under one label the one that stays: one that is used, then one whose creation was completed, then the first
+/// by its id. The others come after it.
 pub(crate) fn settle<T>(
     mut parts: Vec<Part<T>>,
     used: impl Fn(&T) -> bool,
 ) -> (Option<Part<T>>, Vec<Part<T>>) {
-    parts.sort_by(|one, other| (!used(&one.it), &one.id).cmp(&(!used(&other.it), &other.id)));
+    parts.sort_by_cached_key(|part| (!used(&part.it), part.label.is_pending(), part.id.clone()));
     let mut parts = parts.into_iter();
     (parts.next(), parts.collect())
 }
@@ -256,6 +275,22 @@ impl Found {
         self.lacks.push(what.into());
     }
 
+    /// Notes a duplicate that Castrum created, so that the plan shows its deletion.
+    pub(crate) fn duplicate(&mut self, id: &str) {
+        self.lacks(format!(
+            "an interrupted or concurrent run created the duplicate {id}, which will be deleted"
+        ));
+    }
+
+    /// Notes a duplicate of a resource that holds data. It is only deleted if its creation was never completed.
+    pub(crate) fn stateful_duplicate<T>(&mut self, other: &Part<T>) {
+        if other.label.is_pending() {
+            self.duplicate(&other.id);
+        } else {
+            self.lacks(format!("it has the duplicate {}, which may hold data", other.id));
+        }
+    }
+
     /// Notes it unless `held`.
     pub(crate) fn must(&mut self, held: bool, what: &str) {
         if !held {
@@ -287,6 +322,15 @@ pub(crate) fn invalid(message: String) -> Failure {
 
 pub(crate) fn not_ours(message: String) -> Failure {
     Failure::new(FailureClass::NotOurs, message)
+}
+
+/// Fails unless `duplicate` was left by an incomplete creation, and so has never held data.
+pub(crate) fn require_disposable<T>(duplicate: &Part<T>) -> Result<(), Failure> {
+    if duplicate.label.is_pending() {
+        return Ok(());
+    }
+    let text = format!("`{}` has the duplicate {}, which may hold data", duplicate.label.path, duplicate.id);
+    Err(not_ours(text).with_hint("delete the one that you do not need, or remove its `castrum-id` tag"))
 }
 
 /// A name that exists already without our label on it.

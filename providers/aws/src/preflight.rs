@@ -3,11 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use aws_sdk_ec2::types::{AccountAttribute, AccountAttributeName, InstanceType, VolumeType};
-use castrum_provider::{Failure, FailureClass};
+use aws_sdk_ec2::types::{
+    AccountAttribute, AccountAttributeName, ArchitectureType, IamInstanceProfileSpecification, InstanceType,
+    InstanceTypeInfo, LocationType, VolumeType,
+};
+use castrum_provider::{Failure, FailureClass, MachineSpec};
 
+use crate::attach::device;
 use crate::failure::{Fault, fault};
-use crate::list::Scope;
+use crate::images::{image_of, root_of};
+use crate::launch::type_of;
+use crate::list::{Scope, filter};
 use crate::place::{Place, invalid};
 
 /// What a call answers that would have been allowed.
@@ -16,7 +22,7 @@ const ALLOWED: &[&str] = &["DryRunOperation"];
 const REFUSED: &[&str] = &["UnauthorizedOperation", "AccessDenied*"];
 
 /// Everything that is missing.
-pub(crate) async fn check(place: &Place) -> Vec<Failure> {
+pub(crate) async fn check(place: &Place, machines: &[MachineSpec]) -> Vec<Failure> {
     let mut findings = match zones(place).await {
         Ok(findings) => findings,
         // Without credentials or a service all else would say the same again.
@@ -24,7 +30,63 @@ pub(crate) async fn check(place: &Place) -> Vec<Failure> {
     };
     findings.extend(Box::pin(rights(place)).await);
     findings.extend(addresses(place).await);
+    let mut checked = BTreeSet::new();
+    for machine in machines {
+        if checked.insert((type_of(place, machine).ok(), &machine.zone, &machine.image, machine.disks.len()))
+        {
+            let finding = Box::pin(launchable(place, machine)).await.err().map(hinted);
+            findings.extend(finding.filter(|finding| !findings.contains(finding)));
+        }
+    }
     findings
+}
+
+/// Checks that an instance can be launched for `machine`, as far as EC2 can tell in advance. Capacity cannot be checked.
+async fn launchable(place: &Place, machine: &MachineSpec) -> Result<(), Failure> {
+    if machine.disks.len().checked_sub(1).is_some_and(|last| device(last).is_none()) {
+        return Err(invalid(format!("{} has too many data disks", machine.node))
+            .with_hint("declare at most 11 `disks`"));
+    }
+    let image = image_of(place, machine.image.as_deref()).await?;
+    root_of(place, &image).await?;
+    let instance_type = InstanceType::from(type_of(place, machine)?.as_str());
+    check_instance_type(place, &instance_type, machine.zone.as_deref()).await?;
+    let Some(name) = &place.settings.instance_profile else { return Ok(()) };
+    let call =
+        place.ec2.run_instances().image_id(image).instance_type(instance_type).min_count(1).max_count(1);
+    let call = call.iam_instance_profile(IamInstanceProfileSpecification::builder().name(name).build());
+    match call.dry_run(true).send().await.map_err(fault("RunInstances")) {
+        // Other errors are expected, because the dry run names no subnet.
+        Err(fault) if fault.is(&["InvalidParameterValue"]) || fault.is(REFUSED) => Err(Failure::from(fault)
+            .with_hint("check that `instanceProfile` exists and that you may pass its role")),
+        _ => Ok(()),
+    }
+}
+
+async fn check_instance_type(place: &Place, name: &InstanceType, zone: Option<&str>) -> Result<(), Failure> {
+    let unusable = |reason: &str| {
+        invalid(format!("the instance type `{name}` {reason}"))
+            .with_hint("change `instanceType` or `zones` in the blueprint")
+    };
+    let call = place.ec2.describe_instance_types().instance_types(name.clone());
+    let types = match call.send().await.map_err(fault("DescribeInstanceTypes")) {
+        Err(fault) if fault.is(&["InvalidInstanceType*"]) => Vec::new(),
+        found => found?.instance_types.unwrap_or_default(),
+    };
+    let Some(processor) = types.first().and_then(InstanceTypeInfo::processor_info) else {
+        return Err(unusable("does not exist in the region"));
+    };
+    if !processor.supported_architectures().contains(&ArchitectureType::X8664) {
+        return Err(unusable("cannot run x86-64 images"));
+    }
+    let Some(zone) = zone else { return Ok(()) };
+    let call = place.ec2.describe_instance_type_offerings().location_type(LocationType::AvailabilityZone);
+    let call = call.filters(filter("instance-type", name.as_str())).filters(filter("location", zone));
+    let offerings: Result<Vec<_>, _> = call.into_paginator().items().send().collect().await;
+    if offerings.map_err(fault("DescribeInstanceTypeOfferings"))?.is_empty() {
+        return Err(unusable(&format!("is not offered in the zone `{zone}`")));
+    }
+    Ok(())
 }
 
 fn hinted(mut failure: Failure) -> Failure {

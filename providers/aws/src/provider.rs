@@ -2,23 +2,24 @@
 
 use async_trait::async_trait;
 use castrum_blueprints::change::Property;
-use castrum_blueprints::names::{ResourceKind, ResourcePath};
+use castrum_blueprints::names::{ResourceKind, ResourcePath, Role};
 use castrum_provider::{
-    Abilities, Change, Ensured, Failure, FailureClass, Hello, Images, Observation, Power, Provider, Removed,
-    ResourceSeen, ResourceSpec, Wanted,
+    Abilities, Change, Ensured, Failure, FailureClass, Hello, Images, MachineSpec, Observation, Power,
+    Provider, Removed, ResourceSeen, ResourceSpec, Wanted,
 };
 
 use crate::place::{Place, invalid};
 use crate::settings::Settings;
 use crate::{
-    address, balancer, client, firewall, key, look, machine, network, placement, preflight, subnet, volume,
+    address, balancer, client, firewall, key, launch, look, machine, network, placement, preflight, subnet,
+    volume,
 };
 
 /// Opens the site that the greeting names. Asks nobody but for credentials, and changes nothing.
 pub(crate) async fn open(hello: Hello) -> Result<Place, Failure> {
     let settings = Settings::read(&hello.settings)?;
-    let (ec2, elb) = client::connect(&settings).await?;
-    Ok(Place::new((hello.cluster, hello.site), settings, ec2, elb))
+    let clients = client::connect(&settings).await?;
+    Ok(Place::new((hello.cluster, hello.site), settings, clients))
 }
 
 impl Place {
@@ -53,6 +54,10 @@ impl Provider for Place {
             image_names: true,
             // Another type wants the instance stopped, and further disks are mounted by boot data.
             fixed: [Property::Cpus, Property::Memory, Property::Disks, Property::Zone].into(),
+            identity: true,
+            machine_settings: Role::ALL
+                .map(|role| (role, launch::machine_settings(&self.settings, role)))
+                .into(),
         }
     }
 
@@ -108,7 +113,7 @@ impl Provider for Place {
         Some(self)
     }
 
-    async fn preflight(&self) -> Vec<Failure> {
-        Box::pin(preflight::check(self)).await
+    async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
+        Box::pin(preflight::check(self, machines)).await
     }
 }

@@ -7,7 +7,7 @@ use castrum_provider::{Change, Exit, Failure, Removed, ResourceSeen, SubnetSpec,
 
 use crate::failure::fault;
 use crate::labels::{Tags, with_state};
-use crate::list::{Part, Scope, filter, tagged};
+use crate::list::{Part, Scope, filter, pending};
 use crate::nat::{self, Gateways};
 use crate::network::{PUBLIC, VPC, ensure_route, gone, own_table, remove_table, way_out};
 use crate::place::{Found, Pauses, Place, awaited, change_of, invalid, not_ready, settle};
@@ -70,7 +70,7 @@ pub(crate) fn judge(
     place.learn(path, SUBNET, &subnet.id);
     let mut found = Found::new(place, &subnet);
     for other in others {
-        found.lacks(format!("another one was made beside it, {}", other.id));
+        found.duplicate(&other.id);
     }
     found.must(subnet.it.state() != Some(&SubnetState::Pending), "it is being made");
     let state = subnet.label.state.as_deref().unwrap_or_default();
@@ -144,7 +144,7 @@ async fn ensure_subnet(
         place.not_just_made(path, SUBNET)?;
         let cidr = free_block(place, path, vpc).await?;
         let call = place.ec2.create_subnet().vpc_id(vpc).availability_zone(&spec.zone).cidr_block(cidr);
-        let made = call.tag_specifications(tagged(ResourceType::Subnet, tags)).send().await;
+        let made = call.tag_specifications(pending(ResourceType::Subnet, tags)).send().await;
         let made = made.map_err(fault("CreateSubnet"))?;
         place.made(path, SUBNET, made.subnet().and_then(Subnet::subnet_id).unwrap_or_default());
         let mut pauses = Pauses::new();

@@ -5,9 +5,11 @@ use castrum_blueprints::names::ResourcePath;
 use castrum_provider::{Change, Failure, Removed, ResourceSeen, VolumeSpec, Wanted};
 
 use crate::failure::{NOT_FOUND, fault};
-use crate::list::{Part, Scope, tagged};
+use crate::list::{Part, Scope, pending};
 use crate::network::gone;
-use crate::place::{Found, LIVES, Pauses, Place, awaited, change_of, invalid, not_ours, not_ready, settle};
+use crate::place::{
+    Found, LIVES, Pauses, Place, awaited, change_of, invalid, not_ours, not_ready, require_disposable, settle,
+};
 
 pub(crate) const VOLUME: &str = "volume";
 
@@ -33,7 +35,7 @@ pub(crate) fn judge(place: &Place, path: &ResourcePath, parts: &[Part<Volume>]) 
     place.learn(path, VOLUME, &volume.id);
     let mut found = Found::new(place, &volume);
     for other in others {
-        found.lacks(format!("another one was made beside it, {}", other.id));
+        found.stateful_duplicate(&other);
     }
     match volume.it.state() {
         Some(VolumeState::Available | VolumeState::InUse) => {}
@@ -56,7 +58,8 @@ pub(crate) async fn ensure(
         Some(volume) => volume,
         None => create(place, wanted, spec).await?,
     };
-    for other in rest.iter().filter(|other| !used(&other.it)) {
+    for other in &rest {
+        require_disposable(other)?;
         delete(place, &other.id).await?;
     }
     let mut touched = ensure_size(place, path, &volume, spec).await?;
@@ -109,7 +112,7 @@ async fn create(place: &Place, wanted: &Wanted, spec: &VolumeSpec) -> Result<Par
     for life in 0..LIVES {
         let call = place.ec2.create_volume().availability_zone(&spec.zone).size(gib(spec.size_gib));
         let call = call.volume_type(VolumeType::Gp3).encrypted(true);
-        let call = call.tag_specifications(tagged(ResourceType::Volume, &place.tags(wanted, VOLUME)));
+        let call = call.tag_specifications(pending(ResourceType::Volume, &place.tags(wanted, VOLUME)));
         match call.client_token(place.token(wanted, VOLUME, life)).send().await.map_err(fault("CreateVolume"))
         {
             // An earlier one of this name had another size.
@@ -130,7 +133,7 @@ async fn create(place: &Place, wanted: &Wanted, spec: &VolumeSpec) -> Result<Par
     Err(not_ready(format!("`{path}` is not in the listing yet")))
 }
 
-pub(crate) async fn delete(place: &Place, id: &str) -> Result<(), Failure> {
+async fn delete(place: &Place, id: &str) -> Result<(), Failure> {
     gone(place.ec2.delete_volume().volume_id(id).send().await.map_err(fault("DeleteVolume")).map(drop))?;
     place.bury(id);
     Ok(())

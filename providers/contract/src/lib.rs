@@ -72,7 +72,9 @@ pub trait Provider: Send + Sync {
     }
 
     /// What must be true of this host or account before anything is made; each finding carries its remedy.
-    async fn preflight(&self) -> Vec<Failure> {
+    ///
+    /// `machines` will be created after others are deleted. Report each reason why one of them cannot be created.
+    async fn preflight(&self, _machines: &[MachineSpec]) -> Vec<Failure> {
         Vec::new()
     }
 }

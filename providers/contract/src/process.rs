@@ -19,8 +19,8 @@ use crate::connection::{Connection, Line, Told, greet};
 use crate::veil::Veil;
 use crate::wire::{Hello, Verb, WireObservation, WireWanted, place_of};
 use crate::{
-    Abilities, Blind, Ensured, Failure, FailureClass, Images, Observation, Power, PowerState, Provider,
-    Removed, Wanted, now,
+    Abilities, Blind, Ensured, Failure, FailureClass, Images, MachineSpec, Observation, Power, PowerState,
+    Provider, Removed, Wanted, now,
 };
 
 /// How a process that serves a provider is begun.
@@ -192,7 +192,7 @@ impl Provider for ProcessProvider {
     async fn observe(&self) -> Observation {
         let taken_at = now();
         match self.look().await {
-            Ok(look) => Observation { seen: look.seen, blind: look.blind, taken_at },
+            Ok(look) => Observation { seen: look.seen, blind: look.blind, identity: look.identity, taken_at },
             Err(failure) => {
                 let blind =
                     Blind { site: self.hello.site.clone(), kind: None, reason: failure.message.clone() };
@@ -227,9 +227,10 @@ impl Provider for ProcessProvider {
         self.abilities.image_names.then_some(self)
     }
 
-    async fn preflight(&self) -> Vec<Failure> {
-        let found: Result<Vec<Failure>, Failure> =
-            self.call((Verb::Preflight, "preflight"), self.deadlines.look).await;
+    async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
+        let found: Result<Vec<Failure>, Failure> = self
+            .call((Verb::Preflight { machines: machines.to_vec() }, "preflight"), self.deadlines.look)
+            .await;
         match found {
             Ok(found) => found.into_iter().map(|failure| self.told.cleaned(failure)).collect(),
             Err(failure) => vec![failure],

@@ -20,6 +20,9 @@ pub struct Observation {
     pub seen: BTreeMap<ResourcePath, ResourceSeen>,
     /// What could not be looked at, and why.
     pub blind: Vec<Blind>,
+    /// Identifies the site that was observed, such as an account and a region. Required if [`Abilities::identity`] is set,
+    /// unless the whole site is blind.
+    pub identity: Option<String>,
     /// When the look began.
     pub taken_at: Timestamp,
 }

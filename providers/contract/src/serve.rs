@@ -261,7 +261,7 @@ async fn perform(provider: &impl Provider, verb: Verb) -> Result<Value, Failure>
         Verb::PowerState { machine } => value(power(provider)?.state(&machine).await?),
         Verb::PowerSet { machine, power: wanted } => value(power(provider)?.set(&machine, wanted).await?),
         Verb::PowerKill { machine } => value(power(provider)?.kill(&machine).await?),
-        Verb::Preflight => value(provider.preflight().await),
+        Verb::Preflight { machines } => value(provider.preflight(&machines).await),
         Verb::FindImage { release } => value(images(provider)?.find(&release).await?),
         Verb::Unknown => Err(Failure::new(FailureClass::Unsupported, "the verb is not known")),
     }

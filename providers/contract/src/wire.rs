@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName};
+use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_blueprints::resource::MachineSettings;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    Abilities, Blind, BootData, CLUSTER_LABEL, Failure, Observation, PowerState, RESOURCE_LABEL,
+    Abilities, Blind, BootData, CLUSTER_LABEL, Failure, MachineSpec, Observation, PowerState, RESOURCE_LABEL,
     ResourceSeen, ResourceSpec, Wanted, idempotency_key,
 };
 
@@ -55,6 +56,7 @@ pub(crate) struct Refusal {
 
 /// Abilities without the provider's name, which stands beside them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent capabilities")]
 pub(crate) struct WireAbilities {
     kinds: Vec<String>,
     boot_data: bool,
@@ -65,6 +67,10 @@ pub(crate) struct WireAbilities {
     image_names: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     fixed: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_false")]
+    identity: bool,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    machine_settings: BTreeMap<Role, MachineSettings>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands over a reference")]
@@ -80,9 +86,10 @@ fn is_zero(millis: &u64) -> bool {
 impl WireAbilities {
     pub(crate) fn of(abilities: &Abilities) -> Self {
         let kinds = abilities.kinds.iter().map(|kind| kind.as_str().to_owned()).collect();
-        let Abilities { boot_data, power, stale_ms, image_names, .. } = *abilities;
+        let Abilities { boot_data, power, stale_ms, image_names, identity, .. } = *abilities;
+        let machine_settings = abilities.machine_settings.clone();
         let fixed = abilities.fixed.iter().map(|property| property.as_str().to_owned()).collect();
-        Self { kinds, boot_data, power, stale_ms, image_names, fixed }
+        Self { kinds, boot_data, power, stale_ms, image_names, fixed, identity, machine_settings }
     }
 
     /// Kinds and properties that are not known here are left out: nothing here could ask for them.
@@ -96,6 +103,8 @@ impl WireAbilities {
             stale_ms: self.stale_ms,
             image_names: self.image_names,
             fixed: self.fixed.iter().filter_map(|name| name.parse().ok()).collect(),
+            identity: self.identity,
+            machine_settings: self.machine_settings.clone(),
         }
     }
 }
@@ -121,7 +130,10 @@ pub(crate) enum Verb {
     PowerKill {
         machine: ResourcePath,
     },
-    Preflight,
+    Preflight {
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        machines: Vec<MachineSpec>,
+    },
     FindImage {
         release: String,
     },
@@ -178,11 +190,13 @@ pub(crate) struct WireObservation {
     pub(crate) seen: BTreeMap<ResourcePath, ResourceSeen>,
     #[serde(default)]
     pub(crate) blind: Vec<Blind>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) identity: Option<String>,
 }
 
 impl From<Observation> for WireObservation {
     fn from(whole: Observation) -> Self {
-        Self { seen: whole.seen, blind: whole.blind }
+        Self { seen: whole.seen, blind: whole.blind, identity: whole.identity }
     }
 }
 
@@ -249,6 +263,8 @@ mod tests {
             stale_ms: 7,
             image_names: true,
             fixed: Property::ALL.into(),
+            identity: true,
+            machine_settings: [(Role::PublicAgent, [("spot".to_owned(), "true".to_owned())].into())].into(),
         };
         let mut wire = serde_json::to_value(WireAbilities::of(&told)).expect("JSON");
         wire["fixed"].as_array_mut().expect("a list").push("colour".into());

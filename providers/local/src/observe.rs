@@ -19,9 +19,23 @@ use crate::{image, network, power};
 pub(crate) const KINDS: [ResourceKind; 3] =
     [ResourceKind::Image, ResourceKind::Network, ResourceKind::Machine];
 
+/// Identifies this host by a hash of its machine ID (machine-id(5) forbids exposing the ID), or else by its host name.
+fn host_identity() -> String {
+    let read = |path| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+    let id = read("/etc/machine-id");
+    if id.is_empty() {
+        return format!("host {}", read("/proc/sys/kernel/hostname"));
+    }
+    format!("host {}", castrum_blueprints::names::Digest::of(format!("castrum\0{id}").as_bytes()).short())
+}
+
 /// Everything of the site that is seen now.
 pub(crate) fn observe(store: &Store, options: &LocalOptions) -> Observation {
-    let mut observation = Observation { taken_at: castrum_provider::now(), ..Observation::default() };
+    let mut observation = Observation {
+        identity: Some(host_identity()),
+        taken_at: castrum_provider::now(),
+        ..Observation::default()
+    };
     let links = match ip::links() {
         Ok(links) => links,
         Err(error) => {

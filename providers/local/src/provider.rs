@@ -117,6 +117,7 @@ impl Provider for Local {
             power: true,
             // Folders are mounted when a node starts, in the order of the list.
             fixed: [Property::Disks].into(),
+            identity: true,
             ..Abilities::default()
         }
     }
@@ -144,7 +145,7 @@ impl Provider for Local {
         Some(self)
     }
 
-    async fn preflight(&self) -> Vec<Failure> {
+    async fn preflight(&self, _machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
         let checked = self.blocking(|inner| Ok(host::check(&inner.options))).await;
         checked.unwrap_or_else(|failure| vec![failure])
     }

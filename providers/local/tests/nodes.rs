@@ -59,7 +59,7 @@ fn main() -> ExitCode {
 fn this_machine_has_what_is_needed() {
     let test = Test::new();
     let world = test.world(fresh_cluster());
-    assert_eq!(test.run(world.provider.preflight()), []);
+    assert_eq!(test.run(world.provider.preflight(&[])), []);
 }
 
 fn two_clusters_live_side_by_side() {

@@ -42,6 +42,10 @@ pub struct Settings {
     pub image: bool,
     /// The newest image that machines start from; `None`: the place has no images of its own.
     pub newest_image: Option<String>,
+    /// The identity that the site reports, if any.
+    pub account: Option<String>,
+    /// The instance type of new machines. Changing it replaces them.
+    pub instance_type: Option<String>,
     /// What it cannot change of a machine that exists.
     pub fixed: BTreeSet<Property>,
     /// Whether it makes subnets, firewalls, addresses and all else that clouds make, and wants them before their users.
@@ -118,6 +122,8 @@ pub struct Faults {
     pub held: BTreeSet<String>,
     /// Resources, by name, that are shown for ever, also when they were removed.
     pub lingers: BTreeSet<String>,
+    /// Images that no longer exist: no machine can be created from them.
+    pub missing_images: BTreeSet<String>,
     /// Nodes whose machines never boot.
     pub never_boots: BTreeSet<NodeName>,
     /// Nodes on which no agent that succeeds another comes up.
@@ -279,6 +285,8 @@ fn read_all(top: &mut Reader<'_>) -> Settings {
         seed: top.whole("seed").unwrap_or(known.seed),
         image: top.flag("image").unwrap_or(known.image),
         newest_image: top.text("newestImage"),
+        account: top.text("account"),
+        instance_type: top.text("instanceType"),
         fixed: top.list("fixed"),
         cloud: top.flag("cloud").unwrap_or(known.cloud),
         state: top.text("state"),
@@ -357,6 +365,7 @@ fn read_faults(reader: &mut Reader<'_>) -> Faults {
         foreign: reader.list("foreign"),
         held: reader.list("held"),
         lingers: reader.list("lingers"),
+        missing_images: reader.list("missingImages"),
         never_boots: reader.list("neverBoots"),
         bad_agents: reader.list("badAgents"),
         freezes: freezes.into_iter().filter_map(|(node, mut r)| Some((node, r.whole("after")?))).collect(),

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use castrum_blueprints::names::{NodeName, ResourceKind, ResourcePath, SiteName};
-use castrum_blueprints::resource::{ResourceSeen, ResourceSpec};
+use castrum_blueprints::names::{NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_blueprints::resource::{MachineSpec, ResourceSeen, ResourceSpec};
 use castrum_provider::{
     Abilities, Blind, Change, Ensured, Failure, FailureClass, Images, Observation, Power, PowerState,
     Provider, Removed, Wanted, Within, idempotency_key,
@@ -140,6 +140,17 @@ impl Sim {
         }
     }
 
+    fn check_image(&self, machine: &MachineSpec) -> Result<(), Failure> {
+        match machine.image.as_ref().filter(|image| self.settings.faults.missing_images.contains(*image)) {
+            Some(image) => Err(Failure::new(
+                FailureClass::Invalid,
+                format!("simulated: the image `{image}` does not exist"),
+            )
+            .with_hint("run `castrum upgrade --images` to pin the newest image")),
+            None => Ok(()),
+        }
+    }
+
     fn blind(&self, reason: &str) -> Blind {
         Blind { site: self.site.clone(), kind: None, reason: reason.to_owned() }
     }
@@ -184,6 +195,9 @@ impl Sim {
             // Whoever saw a machine that is gone by now did not mean to make one that knows nobody.
             let text = format!("simulated: `{path}` cannot be made without boot data");
             return Err(Failure::new(FailureClass::Invalid, text).with_hint("plan again"));
+        }
+        if let ResourceSpec::Machine(machine) = &wanted.spec {
+            self.check_image(machine)?;
         }
         let full =
             self.settings.machines.is_some_and(|most| state.place.machines_in(&self.site) as u64 >= most);
@@ -262,6 +276,8 @@ impl Provider for Sim {
     fn abilities(&self) -> Abilities {
         let kinds = ResourceKind::ALL.into_iter().filter(|kind| self.makes(*kind)).collect();
         let stale_ms = self.settings.faults.stale;
+        let instance_type =
+            |role| Some((role, [("instanceType".to_owned(), self.settings.instance_type.clone()?)].into()));
         Abilities {
             provider: "sim".to_owned(),
             kinds,
@@ -270,6 +286,8 @@ impl Provider for Sim {
             stale_ms,
             image_names: self.settings.newest_image.is_some(),
             fixed: self.settings.fixed.clone(),
+            identity: self.settings.account.is_some(),
+            machine_settings: Role::ALL.into_iter().filter_map(instance_type).collect(),
         }
     }
 
@@ -287,7 +305,9 @@ impl Provider for Sim {
             Ok((_, nth)) if self.dice.happens(self.settings.faults.blind, ("blind", nth)) => {
                 blind("simulated: the place does not answer")
             }
-            Ok((seen, _)) => Observation { seen, blind: Vec::new(), taken_at },
+            Ok((seen, _)) => {
+                Observation { seen, blind: Vec::new(), identity: self.settings.account.clone(), taken_at }
+            }
         }
     }
 
@@ -347,6 +367,10 @@ impl Provider for Sim {
 
     fn images(&self) -> Option<&dyn Images> {
         self.settings.newest_image.is_some().then_some(self)
+    }
+
+    async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
+        machines.iter().find_map(|machine| self.check_image(machine).err()).into_iter().collect()
     }
 
     fn within(&self) -> Option<Within> {

@@ -30,6 +30,7 @@ fn machine(memory_mib: u32) -> Wanted {
         open_ports: Vec::new(),
         existing: None,
         attached: Attachments::default(),
+        settings: [].into(),
     }));
     let boot_data = Some(BootData::new("#cloud-config\n{}\n".to_owned()));
     Wanted { path: path("here/machine/masters-1"), spec, generation: 0, boot_data }

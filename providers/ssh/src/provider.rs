@@ -164,7 +164,7 @@ impl Provider for Ssh {
                 keep(&mut seen, found);
             }
         }
-        Observation { seen, blind: Vec::new(), taken_at }
+        Observation { seen, blind: Vec::new(), identity: None, taken_at }
     }
 
     async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
@@ -220,7 +220,7 @@ impl Provider for Ssh {
         former
     }
 
-    async fn preflight(&self) -> Vec<Failure> {
+    async fn preflight(&self, _machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
         let arguments = |path: &ResourcePath| {
             let ports = self.listening.get(path).into_iter().flatten();
             let ports = ports.map(|port| format!("{}:{}", port.protocol.as_str(), port.number));

@@ -46,6 +46,7 @@ fn spec(number: usize, machine: ExistingMachine) -> ResourceSpec {
         open_ports: Vec::new(),
         existing: Some(machine),
         attached: Attachments::default(),
+        settings: [].into(),
     }))
 }
 
@@ -233,7 +234,7 @@ async fn a_machine_that_is_listed_no_more_is_seen_until_it_was_released_and_no_o
     assert_eq!(seen.keys().cloned().collect::<Vec<_>>(), [path(1), path(2), path(3)]);
     assert!(seen[&path(2)].ready && seen[&path(2)].machine.is_some());
     assert!(seen[&path(3)].machine.is_none(), "nobody counts on one that does not answer");
-    let lacks = after.preflight().await;
+    let lacks = after.preflight(&[]).await;
     assert!(lacks.iter().all(|lack| lack.message.contains("lacks systemd")), "{lacks:?}");
 
     assert_eq!(after.remove(&path(2)).await.unwrap(), Removed::Removed);
@@ -262,8 +263,8 @@ async fn a_node_that_is_dark_is_nothing_that_preflight_lacks() {
     let list = [machine(&server)];
     server.kill();
     let (new, _) = site(OURS, &list);
-    assert_eq!(new.preflight().await.len(), 1, "a machine that is to become a node has to answer");
-    assert_eq!(new.known([path(1)].into()).preflight().await.len(), 0);
+    assert_eq!(new.preflight(&[]).await.len(), 1, "a machine that is to become a node has to answer");
+    assert_eq!(new.known([path(1)].into()).preflight(&[]).await.len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -272,7 +273,7 @@ async fn preflight_names_what_a_machine_lacks() {
     let mut stranger = machine(&server);
     stranger.key = Some(KeyPair::new(server.path("stranger"), "ed25519", "").0.display().to_string());
     let (ssh, _) = site(OURS, &[machine(&server), stranger]);
-    let findings = ssh.preflight().await;
+    let findings = ssh.preflight(&[]).await;
     assert_eq!(findings.len(), 2, "{findings:?}");
     for part in ["refused every identity", "lacks systemd"] {
         assert!(findings.iter().any(|finding| finding.message.contains(part)), "{findings:?}");
@@ -291,10 +292,10 @@ async fn preflight_wants_ports_to_be_free_where_nothing_of_ours_runs_yet() {
         let messages = findings.into_iter().map(|finding| finding.message);
         messages.filter(|message| message.contains("listens")).collect::<Vec<_>>()
     };
-    let found = about_ports(ssh.preflight().await);
+    let found = about_ports(ssh.preflight(&[]).await);
     assert!(matches!(found.as_slice(), [one] if one.contains(&format!("{}/tcp", server.port))), "{found:?}");
     ssh.ensure(&wanted[0]).await.unwrap();
-    assert_eq!(about_ports(ssh.preflight().await), Vec::<String>::new(), "on our own machine it is ours");
+    assert_eq!(about_ports(ssh.preflight(&[]).await), Vec::<String>::new(), "on our own machine it is ours");
     ssh.remove(&path(1)).await.unwrap();
 }
 

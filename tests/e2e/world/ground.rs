@@ -210,6 +210,7 @@ fn machine(number: u32, key: &str) -> Wanted {
         open_ports: Vec::new(),
         existing: None,
         attached: Attachments::default(),
+        settings: [].into(),
     };
     let told = format!(
         "#cloud-config\nlocale: false\nssh_genkeytypes: [ed25519]\nusers:\n- name: {USER}\n  shell: /bin/bash\n  \

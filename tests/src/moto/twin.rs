@@ -153,7 +153,7 @@ impl Provider for Twin {
         self.cloud.images()
     }
 
-    async fn preflight(&self) -> Vec<Failure> {
-        self.cloud.preflight().await
+    async fn preflight(&self, machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
+        self.cloud.preflight(machines).await
     }
 }

@@ -183,6 +183,11 @@ impl<'a> Members<'_, 'a> {
 
     /// What a change has to wait for; `None` if it may begin.
     fn unready(&self, wanted: &Wanted<'a>) -> Option<Next<'a>> {
+        if wanted.what == MemberChange::Expel
+            && let Some((wait, hope)) = crate::plan::resources::replacement_blocker(self.draft, &wanted.node)
+        {
+            return Some(Next::Wait(wait, hope));
+        }
         // Those that are lost and to go as well would hold up each other.
         let lost = self.is_ill(wanted) && self.is_lost(&wanted.node);
         let goes = |node: &NodeName| {

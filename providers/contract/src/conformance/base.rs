@@ -96,6 +96,7 @@ impl Suite<'_> {
             open_ports: Vec::new(),
             existing: existing.clone(),
             attached,
+            settings: [].into(),
         };
         let boot_data = abilities.boot_data.then(|| self.boot_data("first"));
         let wanted = self.wanted(node.as_str(), ResourceSpec::Machine(Box::new(spec)));

@@ -282,7 +282,7 @@ impl<'a> Suite<'a> {
 
     async fn preflight(&self) -> Checked {
         let opened = self.open().await?;
-        let found = self.hear(&opened, opened.provider.preflight().await);
+        let found = self.hear(&opened, opened.provider.preflight(&[]).await);
         let Some(first) = found.first() else { return Ok(()) };
         must(found.iter().all(|failure| failure.hint.is_some()), || format!("it names no remedy: {first}"))?;
         let hint = first.hint.as_deref().unwrap_or_default();

@@ -209,7 +209,7 @@ for call in calls():
     assert!(look.seen.is_empty() && look.blind.len() == 1, "{look:?}");
     assert_eq!(provider.ensure(&network()).await.expect_err("another's").class, FailureClass::Invalid);
     assert_eq!(provider.remove(&network().path).await.expect_err("perhaps").class, FailureClass::Invalid);
-    assert_eq!(provider.preflight().await.first().expect("cloudy").class, FailureClass::Invalid);
+    assert_eq!(provider.preflight(&[]).await.first().expect("cloudy").class, FailureClass::Invalid);
 }
 
 #[tokio::test]
@@ -222,7 +222,7 @@ time.sleep(600)
 "#,
     )
     .await;
-    assert!(provider.preflight().await.is_empty(), "it has written who it is by now");
+    assert!(provider.preflight(&[]).await.is_empty(), "it has written who it is by now");
     let began = Instant::now();
     let failure = provider.ensure(&network()).await.expect_err("no answer");
     assert_eq!(failure.class, FailureClass::Transient);
@@ -245,7 +245,7 @@ async fn gone(pid: &str) {
 async fn nothing_is_left_when_the_provider_is_dropped() {
     let wait = "open(sys.argv[0] + '.pid', 'w').write(str(os.getpid()))\nfor call in calls(): say(say='answer', id=call['id'], result=[])\ntime.sleep(600)";
     let (folder, provider) = start(wait).await;
-    assert!(provider.preflight().await.is_empty());
+    assert!(provider.preflight(&[]).await.is_empty());
     let pid = std::fs::read_to_string(folder.path().join("castrum-provider-bad.pid")).expect("a pid");
     drop(provider);
     gone(pid.trim()).await;

@@ -229,7 +229,7 @@ impl Provider for Memory {
             *owner == cluster && !self.dark && (self.flaw != Flaw::PrivateList || own.contains(path))
         });
         let seen = ours.map(|((_, path), thing)| (path.clone(), thing.seen.clone())).collect();
-        Observation { seen, blind: Vec::new(), taken_at }
+        Observation { seen, blind: Vec::new(), identity: None, taken_at }
     }
 
     async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
@@ -282,7 +282,7 @@ impl Provider for Memory {
         Some(self)
     }
 
-    async fn preflight(&self) -> Vec<Failure> {
+    async fn preflight(&self, _machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
         match self.flaw {
             Flaw::NoRemedy => vec![self.fail(FailureClass::Denied, "not allowed")],
             _ => Vec::new(),

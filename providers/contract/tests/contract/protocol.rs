@@ -37,6 +37,7 @@ fn machine() -> Wanted {
         open_ports: Vec::new(),
         existing: None,
         attached: Attachments::default(),
+        settings: [].into(),
     }));
     let boot_data = Some(BootData::new("#cloud-config\n".to_owned()));
     Wanted { path: "here/machine/agents-1".parse().expect("a path"), spec, generation: 0, boot_data }
@@ -130,7 +131,7 @@ async fn castrum_says_what_the_documentation_says() {
         .expect("a provider");
     assert_eq!((provider.version(), provider.abilities().provider.as_str()), ("7", "memory"));
     let (wanted, absent) = (machine(), "here/machine/agents-9".parse().expect("a path"));
-    assert!(provider.preflight().await.is_empty());
+    assert!(provider.preflight(&[]).await.is_empty());
     assert!(provider.observe().await.blind.is_empty());
     let made = provider.ensure(&wanted).await.expect("made");
     assert_eq!((made.change, made.seen.spec), (Change::Created, Some(wanted.spec.digest())));

@@ -263,6 +263,7 @@ pub fn wanted_machine(node: u32) -> Wanted {
         open_ports: vec![],
         existing: None,
         attached: Attachments::default(),
+        settings: [].into(),
     };
     let told = format!(
         "#cloud-config\nlocale: false\nssh_genkeytypes: [ed25519]\nmanage_etc_hosts: localhost\n\

@@ -1,0 +1,240 @@
+//! Safeguards against destructive mistakes: site identity, ownership, replacement checks and changed settings.
+
+use std::fs;
+
+use castrum_blueprints::change::Class;
+use castrum_blueprints::names::{ResourceKind, Role};
+use castrum_blueprints::resource::{MachineSpec, ResourceSpec};
+use castrum_provider::{FailureClass, Provider as _, Wanted};
+use castrum_tests::cluster::{site, small};
+use castrum_tests::moto::{Camp, Peer, provider, settings, wrapped};
+use serde_json::{Value, json};
+
+use crate::commands::Desk;
+use crate::life::{assert_nothing_to_do, assert_same, changes};
+use crate::replacing::{replaces, take_in};
+
+const CLUSTER: &str = "0123456789ab";
+const IMAGE: &str = "ami-0c1e0a8e5d3f4b202";
+const ZONE: (&str, &str) = ("AvailabilityZone", "eu-central-1a");
+const ELB: &str = "elasticloadbalancing";
+const VOLUME: &str = "here/volume/agents-1-1-eu-central-1a";
+
+/// The text of each XML element with this name.
+fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
+    xml.split(&format!("<{name}>")).skip(1).filter_map(|rest| Some(rest.split_once('<')?.0)).collect()
+}
+
+async fn create(peer: &Peer, action: &str, fields: &[(&str, &str)], id: &str) -> String {
+    elements(&peer.call("ec2", action, fields).await, id)[0].to_owned()
+}
+
+async fn tag(peer: &Peer, id: &str, key: &str, value: &str) {
+    peer.call("ec2", "CreateTags", &[("ResourceId.1", id), ("Tag.1.Key", key), ("Tag.1.Value", value)]).await;
+}
+
+/// Copies all tags of the part of `path` whose ID has the same prefix as `copy`.
+async fn copy_tags(peer: &Peer, path: &str, copy: &str) {
+    let prefix = copy.split_once('-').unwrap().0;
+    let original = peer.labelled(CLUSTER, path).await.into_iter().find(|id| id.starts_with(prefix));
+    let original = original.unwrap_or_else(|| panic!("`{path}` has no {prefix}"));
+    let filter = [("Filter.1.Name", "resource-id"), ("Filter.1.Value.1", &original)];
+    let tags = peer.call("ec2", "DescribeTags", &filter).await;
+    assert!(tags.contains("castrum-cluster"), "{tags}");
+    for (key, value) in elements(&tags, "key").into_iter().zip(elements(&tags, "value")) {
+        tag(peer, copy, key, value).await;
+    }
+}
+
+async fn restored_volume(peer: &Peer, path: &str) -> String {
+    let source = peer.labelled(CLUSTER, path).await.into_iter().find(|id| id.starts_with("vol-")).unwrap();
+    let snapshot = create(peer, "CreateSnapshot", &[("VolumeId", &source)], "snapshotId").await;
+    let volume = create(peer, "CreateVolume", &[("SnapshotId", &snapshot), ZONE], "volumeId").await;
+    copy_tags(peer, path, &volume).await;
+    volume
+}
+
+/// Creates a tagged copy of every kind of resource in another VPC, and returns the IDs.
+async fn copy_everything(peer: &Peer) -> Vec<String> {
+    let vpc = create(peer, "CreateVpc", &[("CidrBlock", "172.20.0.0/16")], "vpcId").await;
+    let in_vpc = ("VpcId", vpc.as_str());
+    let subnet =
+        create(peer, "CreateSubnet", &[in_vpc, ("CidrBlock", "172.20.1.0/24"), ZONE], "subnetId").await;
+    let in_subnet = ("SubnetId", subnet.as_str());
+    let address = create(peer, "AllocateAddress", &[("Domain", "vpc")], "allocationId").await;
+    let name = format!("castrum-{CLUSTER}-here-nodes");
+    let group = [in_vpc, ("GroupName", &name), ("GroupDescription", "copy")];
+    let instance =
+        [("ImageId", IMAGE), ("InstanceType", "t3.micro"), ("MinCount", "1"), ("MaxCount", "1"), in_subnet];
+    let public = "here/subnet/public-eu-central-1a";
+    let mut ids = Vec::new();
+    for (path, action, fields, id) in [
+        ("here/network/nodes", "CreateInternetGateway", &[][..], "internetGatewayId"),
+        ("here/network/nodes", "CreateRouteTable", &[in_vpc], "routeTableId"),
+        (public, "CreateNatGateway", &[in_subnet, ("AllocationId", &address)], "natGatewayId"),
+        ("here/address/masters-1", "AllocateAddress", &[("Domain", "vpc")], "allocationId"),
+        ("here/firewall/nodes", "CreateSecurityGroup", &group, "groupId"),
+        ("here/key/access", "CreateKeyPair", &[("KeyName", "copy")], "keyPairId"),
+        ("here/placement/masters", "CreatePlacementGroup", &[("GroupName", "copy")], "groupId"),
+        (VOLUME, "CreateVolume", &[("Size", "10"), ZONE], "volumeId"),
+        ("here/machine/agents-1", "RunInstances", &instance, "instanceId"),
+        ("here/machine/agents-1", "CreateNetworkInterface", &[in_subnet], "networkInterfaceId"),
+    ] {
+        let copy = create(peer, action, fields, id).await;
+        copy_tags(peer, path, &copy).await;
+        ids.push(copy);
+    }
+    copy_tags(peer, "here/network/nodes", &vpc).await;
+    copy_tags(peer, public, &subnet).await;
+    ids.push(restored_volume(peer, VOLUME).await);
+    ids.push(restored_volume(peer, "here/machine/agents-1").await);
+    // A copy that was taken before the original's creation was complete.
+    let early = restored_volume(peer, VOLUME).await;
+    tag(peer, &early, "castrum-id", "pending").await;
+    let balancer = [("Type", "network"), ("Subnets.member.1", &subnet)];
+    ids.push(copy_elb(peer, "LoadBalancer", "LoadBalancerName", &balancer).await);
+    ids.push(
+        copy_elb(peer, "TargetGroup", "TargetGroupName", &[("Protocol", "TCP"), ("Port", "80"), in_vpc])
+            .await,
+    );
+    ids.extend([early, vpc, subnet]);
+    ids
+}
+
+/// Copies the first load balancer or target group with its tags, under its name plus a suffix.
+async fn copy_elb(peer: &Peer, kind: &str, name: &str, fields: &[(&str, &str)]) -> String {
+    let (listed, arn) = (peer.call(ELB, &format!("Describe{kind}s"), &[]).await, format!("{kind}Arn"));
+    let name = format!("{}-2", elements(&listed, name)[0]);
+    let created = peer.call(ELB, &format!("Create{kind}"), &[fields, &[("Name", &name)]].concat()).await;
+    let copy = elements(&created, &arn)[0];
+    let tags = peer.call(ELB, "DescribeTags", &[("ResourceArns.member.1", elements(&listed, &arn)[0])]).await;
+    assert!(tags.contains("castrum-cluster"), "{tags}");
+    for (key, value) in elements(&tags, "Key").into_iter().zip(elements(&tags, "Value")) {
+        let fields =
+            [("ResourceArns.member.1", copy), ("Tags.member.1.Key", key), ("Tags.member.1.Value", value)];
+        peer.call(ELB, "AddTags", &fields).await;
+    }
+    copy.to_owned()
+}
+
+async fn applied() -> Camp {
+    let camp = Camp::new(Peer::start(), small(1)).await;
+    assert_eq!(camp.apply().await.0.progress, Some(castrum_blueprints::plan::Progress::Converged));
+    camp
+}
+
+async fn set(camp: &mut Camp, name: &str, value: Value) {
+    camp.cluster.blueprint.sites.get_mut(&site()).unwrap().settings.insert(name.to_owned(), value);
+    camp.restart().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_with_our_tags_survive_apply_and_destroy() {
+    let camp = applied().await;
+    let copies = copy_everything(&camp.peer).await;
+    assert_nothing_to_do(&camp).await;
+    for (path, spec) in camp.desired().resources.iter() {
+        let wanted = Wanted { path: path.clone(), spec: spec.clone(), generation: 0, boot_data: None };
+        camp.cloud.ensure(&wanted).await.unwrap();
+    }
+    assert_eq!(changes(&camp.peer.calls().await), [].into());
+    let (outcome, _) = camp.destroy().await;
+    assert!(outcome.observed.resources.is_empty(), "{:#?}", outcome.plan);
+    let account = camp.peer.account().await;
+    for id in copies {
+        let is_listed = |line: &str| line.contains(&format!("\"{id}\"")) && !line.contains("\"resourceId\"");
+        assert!(account.lines().any(is_listed), "{id} was deleted");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_duplicate_volume_is_announced_and_deleted_only_if_it_never_held_data() {
+    let camp = Camp::new(Peer::start(), small(1)).await;
+    let path = VOLUME.parse().unwrap();
+    let wanted =
+        Wanted { spec: camp.desired().resources[&path].clone(), path, generation: 0, boot_data: None };
+    let original = camp.cloud.ensure(&wanted).await.unwrap().seen.id;
+    for incomplete in [true, false] {
+        let duplicate = create(&camp.peer, "CreateVolume", &[("Size", "10"), ZONE], "volumeId").await;
+        copy_tags(&camp.peer, VOLUME, &duplicate).await;
+        tag(&camp.peer, &duplicate, "castrum-id", if incomplete { "pending" } else { &duplicate }).await;
+        let note = camp.cloud.observe().await.seen[&wanted.path].note.clone().unwrap();
+        assert_eq!(note.contains(&format!("{duplicate}, which will be deleted")), incomplete, "{note}");
+        let ensured =
+            camp.cloud.ensure(&wanted).await.map(|ensured| ensured.seen.id).map_err(|failure| failure.class);
+        assert_eq!(ensured, if incomplete { Ok(original.clone()) } else { Err(FailureClass::NotOurs) });
+        assert_eq!(camp.peer.labelled(CLUSTER, VOLUME).await.len(), if incomplete { 1 } else { 2 });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_identity_names_the_account_and_the_region() {
+    let (peer, folder) = (Peer::start(), tempfile::tempdir().unwrap());
+    let role = [("RoleArn", "arn:aws:iam::210987654321:role/admin"), ("RoleSessionName", "test")];
+    let assumed = peer.call("sts", "AssumeRole", &role).await;
+    let other_account = ("AWS_ACCESS_KEY_ID", elements(&assumed, "AccessKeyId")[0]);
+    let mut settings = settings();
+    settings.remove("region");
+    for (variable, identity) in [
+        (("AWS_REGION", "eu-central-1"), "account 123456789012, region eu-central-1"),
+        (("AWS_REGION", "us-west-2"), "account 123456789012, region us-west-2"),
+        (other_account, "account 210987654321, region eu-central-1"),
+    ] {
+        let program = wrapped(&peer, folder.path(), &[variable]);
+        let cloud = provider(&program, &CLUSTER.parse().unwrap(), &settings).await.unwrap();
+        assert_eq!(cloud.observe().await.identity.as_deref(), Some(identity));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn destroy_refuses_another_account_and_keeps_the_lock_file() {
+    let desk = Desk::new();
+    let site = json!({ "provider": "aws", "identity": "account 210987654321, region eu-central-1" });
+    let lock = json!({ "format_version": 1, "cluster": CLUSTER, "name": "demo", "sites": { "cloud": site } });
+    let (path, before) = (desk.folder.path().join("aws.castrum.lock"), desk.peer.account().await);
+    fs::write(&path, lock.to_string()).unwrap();
+    let (_, output) = desk.ends(24, "destroy aws.yaml --yes");
+    assert!(output.contains("210987654321") && output.contains("123456789012"), "{output}");
+    assert_eq!(fs::read_to_string(path).unwrap(), lock.to_string());
+    assert_same(&desk.peer.account().await, &before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preflight_reports_machines_that_cannot_be_launched() {
+    let mut camp = Camp::new(Peer::start(), small(1)).await;
+    let desired = camp.desired();
+    let mut specs = desired.resources.iter().filter(|(path, _)| path.kind == ResourceKind::Machine);
+    let Some((_, ResourceSpec::Machine(machine))) = specs.next() else { panic!("no machine") };
+    let good = (**machine).clone();
+    assert_eq!(camp.cloud.preflight(std::slice::from_ref(&good)).await, []);
+    for (instance_type, machine, reason) in [
+        (
+            "t3.micro",
+            MachineSpec { image: Some("ami-0123456789abcdef0".to_owned()), ..good.clone() },
+            "no image",
+        ),
+        ("t3.micro", MachineSpec { zone: Some("eu-central-1x".to_owned()), ..good.clone() }, "not offered"),
+        ("t3.micro", MachineSpec { disks: vec![good.disks[0].clone(); 12], ..good.clone() }, "data disks"),
+        ("t3.banana", good.clone(), "does not exist"),
+        ("t4g.micro", good.clone(), "x86-64"),
+    ] {
+        set(&mut camp, "instanceType", instance_type.into()).await;
+        let findings = camp.cloud.preflight(&[machine.clone(), machine]).await;
+        assert!(findings.len() == 1 && findings[0].message.contains(reason), "{reason}: {findings:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn launch_settings_replace_the_machines_that_they_apply_to() {
+    let mut camp = applied().await;
+    assert_eq!(take_in(&camp).await, []);
+    set(&mut camp, "instanceType", json!({ "agent": "t3.large" })).await;
+    assert_eq!(take_in(&camp).await, [(Class::Recreate, vec!["agents-1".to_owned()])]);
+    replaces(&camp, &["agents-1"]).await;
+    assert_eq!(camp.peer.account().await.matches("\"instanceType\": \"t3.large\"").count(), 1);
+    set(&mut camp, "spot", true.into()).await;
+    let agents = ["agents-1", "edges-1"].map(|node| (Class::Recreate, vec![node.to_owned()]));
+    assert_eq!(take_in(&camp).await, agents);
+    set(&mut camp, "instanceProfile", "nodes".into()).await;
+    assert_eq!(take_in(&camp).await.len(), Role::ALL.len());
+}
