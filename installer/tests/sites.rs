@@ -330,7 +330,7 @@ fn a_changed_machine_setting_replaces_the_machines() {
     let place = Place::applied(THREE);
     place.declare(&with_settings("instanceType: large"));
     let plan = place.run(&["plan", "--detailed-exitcode"], 2);
-    for text in ["instanceType", "remove here/machine/agents-1", "remove here/machine/masters-1"] {
+    for text in ["instanceType", "- machine in here: agents-1", "- machine in here: masters-1"] {
         assert!(plan.contains(text), "{text}: {plan}");
     }
     place.run(&["apply", "--yes"], 0);

@@ -75,7 +75,6 @@ async fn copy_everything(peer: &Peer) -> Vec<String> {
         ("here/address/masters-1", "AllocateAddress", &[("Domain", "vpc")], "allocationId"),
         ("here/firewall/nodes", "CreateSecurityGroup", &group, "groupId"),
         ("here/key/access", "CreateKeyPair", &[("KeyName", "copy")], "keyPairId"),
-        ("here/placement/masters", "CreatePlacementGroup", &[("GroupName", "copy")], "groupId"),
         (VOLUME, "CreateVolume", &[("Size", "10"), ZONE], "volumeId"),
         ("here/machine/agents-1", "RunInstances", &instance, "instanceId"),
         ("here/machine/agents-1", "CreateNetworkInterface", &[in_subnet], "networkInterfaceId"),
@@ -84,6 +83,15 @@ async fn copy_everything(peer: &Peer) -> Vec<String> {
         copy_tags(peer, path, &copy).await;
         ids.push(copy);
     }
+    // The emulator can only tag a placement group when it creates it.
+    let placement = [
+        ("GroupName", "copy"),
+        ("TagSpecification.1.Tag.1.Key", "castrum-cluster"),
+        ("TagSpecification.1.Tag.1.Value", CLUSTER),
+        ("TagSpecification.1.Tag.2.Key", "castrum-resource"),
+        ("TagSpecification.1.Tag.2.Value", "here/placement/masters"),
+    ];
+    ids.push(create(peer, "CreatePlacementGroup", &placement, "groupId").await);
     copy_tags(peer, "here/network/nodes", &vpc).await;
     copy_tags(peer, public, &subnet).await;
     ids.push(restored_volume(peer, VOLUME).await);

@@ -69,7 +69,7 @@ impl Label {
         self.id.as_deref() == Some(PENDING)
     }
 
-    /// Whether Castrum wrote these tags to the resource `id`, as opposed to somebody copying them there.
+    /// Whether Castrum wrote these tags to the resource `id`. False for copied tags.
     pub(crate) fn belongs_to(&self, id: &str) -> bool {
         self.is_pending() || self.id.as_deref() == Some(id)
     }
