@@ -27,16 +27,6 @@ const SWARM_MANAGER: u16 = 2377;
 const SWARM_GOSSIP: u16 = 7946;
 const VXLAN: u16 = 4789;
 
-#[test]
-fn certificates_open_only_the_ports_and_routes_of_their_role() {
-    let world = World::new("access", &[("masters", "master", 1), ("public", "public-agent", 1)], "");
-    world.apply_well();
-    assert_agent_key_opens_only_its_own_api(&world);
-    assert_admin_certificate_opens_the_router(&world);
-    crate::user_data::assert_user_data_is_valid(&world);
-    world.destroy_well();
-}
-
 /// Tries every listening port of every node, and the node agent's routes, with a public agent's keys from its network namespace.
 pub fn assert_agent_key_opens_only_its_own_api(world: &World) {
     let nodes = Node::all(world);

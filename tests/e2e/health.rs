@@ -74,7 +74,8 @@ fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
          mkdir -p /var/lib/castrum/ledger.json"
         ),
     );
-    world.edit("name: swarm", "name: swarm, settings: { prometheus: { retention: forever } }");
+    // A valid duration that overflows in Prometheus, which then fails to start.
+    world.edit("name: swarm", "name: swarm, settings: { prometheus: { retention: 999y } }");
     let ran = run(&world, &["apply", "--yes"]);
     assert_eq!(ran.code, 21, "{}", ran.tail());
     let output = ran.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -82,10 +83,10 @@ fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
         output.contains("the agent on agents-1 keeps crashing") && output.contains("ledger.json"),
         "{output}"
     );
-    assert_log_is_shown(&world, &ran, "not a valid duration string");
+    assert_log_is_shown(&world, &ran, "duration out of range");
 
     ground.inside(2, "rmdir /var/lib/castrum/ledger.json");
-    world.edit("forever", "7d");
+    world.edit("999y", "7d");
     apply(&world, 0);
     assert_container_check_passes(&world);
     assert_eq!(resolve(&world, HOST_DNS, "bridge"), HOST_DNS);
@@ -99,8 +100,8 @@ fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
     apply(&world, 0);
     assert_containers_resolve_through(&world, OTHER_DNS);
 
-    world.edit("7d", "forever");
-    assert_log_is_shown(&world, &apply(&world, 23), "not a valid duration string");
+    world.edit("7d", "999y");
+    assert_log_is_shown(&world, &apply(&world, 23), "duration out of range");
     world.destroy_well();
 }
 

@@ -12,6 +12,7 @@ use crate::full::work_is_done;
 use crate::killed::kill_when;
 use crate::members::{managers, members};
 use crate::world::{APPLY, LARGE, World, of_component, of_step, until};
+use crate::{access, health, user_data};
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 /// Long enough for a busy machine. No stage waits for one of these to expire.
@@ -22,7 +23,12 @@ type Stage = (&'static str, fn(&World));
 
 const STAGES: &[Stage] = &[
     ("install", install_survives_kill_9),
+    ("user data", user_data::assert_user_data_is_valid),
+    ("container check", health::assert_container_check_passes),
+    ("container DNS", health::assert_containers_use_host_resolvers),
     ("workload", work_is_done),
+    ("agent key", access::assert_agent_key_opens_only_its_own_api),
+    ("admin certificate", access::assert_admin_certificate_opens_the_router),
     ("failed change", failed_change_rolls_back),
     ("change", change_survives_kill_9_and_restarts_only_its_component),
     ("replace", replaced_master_rejoins),
@@ -51,27 +57,15 @@ fn install_survives_kill_9(world: &World) {
     assert_converged(world);
 }
 
-/// Prometheus refuses to start with a retention of 13 days, as it would with a setting that it cannot use.
-const BREAK_PROMETHEUS: &str = r#"
-mkdir -p /run/systemd/system/castrum-prometheus.service.d
-cat >/run/systemd/system/castrum-prometheus.service.d/break.conf <<'END'
-[Service]
-ExecStartPre=+/bin/sh -c 'if systemctl cat castrum-prometheus | grep -q "time=1[3]d"; then echo unusable retention; exit 1; fi'
-END
-systemctl daemon-reload
-"#;
-
 fn failed_change_rolls_back(world: &World) {
-    for master in MASTERS {
-        world.inside(master, BREAK_PROMETHEUS);
-    }
-    world.edit("{ name: swarm }", "{ name: swarm, settings: { prometheus: { retention: 13d } } }");
-    is_tried_on_one_which_goes_back(world, "unusable retention");
+    // A valid duration that overflows in Prometheus, which then fails to start.
+    world.edit("{ name: swarm }", "{ name: swarm, settings: { prometheus: { retention: 999y } } }");
+    is_tried_on_one_which_goes_back(world, "duration out of range");
 }
 
 fn change_survives_kill_9_and_restarts_only_its_component(world: &World) {
     let before = world.units();
-    world.edit("13d", "14d");
+    world.edit("999y", "14d");
     kill_when(world, "the first master has the change", |event| {
         of_step(event, "step-done", "publish masters-")
     });

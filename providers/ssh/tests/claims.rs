@@ -326,7 +326,7 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
         [(path(1), named)].into(),
         SshOptions::new(config, Auth::default()),
     );
-    let findings = ssh.container_ranges(ContainerRange::all(&blueprint, &stack)).preflight().await;
+    let findings = ssh.container_ranges(ContainerRange::all(&blueprint, &stack)).preflight(&[]).await;
     let expected = format!("the address {} of machine `named` is in the container range", server.address);
     let conflict = findings.iter().find(|finding| finding.message.starts_with(&expected));
     assert!(
@@ -348,7 +348,7 @@ async fn only_listed_machines_can_be_made() {
 }
 
 async fn preflight_errors(ssh: &Ssh) -> Vec<String> {
-    let errors = ssh.preflight().await.into_iter().map(|failure| failure.message);
+    let errors = ssh.preflight(&[]).await.into_iter().map(|failure| failure.message);
     errors.filter(|message| !message.contains("lacks systemd")).collect()
 }
 
