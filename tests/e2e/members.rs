@@ -147,7 +147,9 @@ pub(crate) fn managers(world: &World) -> usize {
 fn managers_by(world: &World, master: &str) -> usize {
     let mut list = world.swarm_members(master, "{{.Hostname}} {{.ManagerStatus}}");
     // An agent that has become a manager has a status, and is counted.
-    list.retain(|line| !line.starts_with("agents-") || line.trim().contains(' '));
+    list.retain(|line| {
+        !(line.starts_with("agents-") || line.starts_with("public-")) || line.trim().contains(' ')
+    });
     assert!(list.iter().all(|line| line.ends_with(" Leader") || line.ends_with(" Reachable")), "{list:?}");
     list.len()
 }
