@@ -168,6 +168,24 @@ fn whoever_is_away_joins_when_it_is_back() {
 }
 
 #[test]
+fn restoring_both_stores_of_a_running_cluster_restores_the_quorum_store_on_all_masters_first() {
+    let mut sketch = Sketch::whole(&small(2));
+    let mut cluster = small(2);
+    cluster.lock.founders.clone_from(&sketch.desired.founders);
+    cluster.lock.charters.clone_from(&sketch.desired.charters);
+    cluster.lock.begin_restore(&name("store"), restore("store", "one"), false);
+    cluster.lock.begin_restore(&name("pool"), restore("pool", "two"), true);
+    sketch.desired = cluster.desired();
+    let foreseen = forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
+    let rounds = rounds(&foreseen);
+    assert_eq!(rounds[1], MASTERS.map(|master| format!("publish {master}")), "{rounds:#?}");
+    assert!(rounds[2].contains(&"found pool".to_owned()), "{rounds:#?}");
+    assert_eq!(foreseen.progress, Progress::Converged);
+    let proof = prove(&sketch.desired, &sketch.observed, (&foreseen, &[]), sketch.now);
+    assert!(proof.holds(), "{:#?}", proof.breaches);
+}
+
+#[test]
 fn after_the_loss_of_all_masters_both_stores_come_back_together() {
     on_sim(async {
         let rig = whole(2).await;

@@ -199,8 +199,8 @@ fn found(draft: &mut Draft<'_>, standings: &Standings<'_>, survey: &Survey<'_>) 
         }
         let ready = |held: &Held<'_>| {
             desired.carried[&held.standing.node.role].contains(name)
-                && waits(draft, survey, held, name)
-                    .is_none_or(|(gate, _)| survey.restores.come_together(name, &gate))
+                && restores::requirements_restored(desired, held.standing, name)
+                && waits(draft, survey, held, name).is_none()
         };
         let candidates = standings.iter().filter(|(_, s)| s.node.role == Role::Master && !s.set_aside);
         let held =

@@ -63,12 +63,6 @@ impl Ready {
         self.there.get(name)
     }
 
-    /// Whether a founder of `name` waits only for what is laid down with it: that is not healthy before, and comes first on a node.
-    pub(super) fn come_together(&self, name: &ComponentName, gate: &Gate) -> bool {
-        let Gate::Component { component } = gate else { return false };
-        component != name && self.there.contains_key(name) && self.there.contains_key(component)
-    }
-
     /// Whether nobody may take part in a component, since it is not restored yet.
     pub(super) fn is_closed(&self, name: &ComponentName) -> bool {
         self.closed.contains(name)
@@ -95,6 +89,22 @@ impl Ready {
 pub(super) fn is_due(manifest: &ComponentManifest, status: Option<&ComponentStatus>) -> bool {
     let restored = status.and_then(|status| status.restored.as_ref());
     manifest.restore.as_ref().is_some_and(|restore| restored != Some(&restore.id))
+}
+
+/// Whether a node has restored every pending backup of the components that `name` requires.
+///
+/// The founder of `name` is only chosen after that. From then until it has restored `name`, the other masters get no manifest,
+/// so a quorum store that still needed them would never start.
+pub(super) fn requirements_restored(
+    desired: &Desired,
+    standing: &Standing<'_>,
+    name: &ComponentName,
+) -> bool {
+    desired.renderer.requires(name).iter().filter(|required| !desired.renderer.has_membership(required)).all(
+        |required| {
+            desired.restores.get(required).is_none_or(|restore| has_laid_down(standing, required, restore))
+        },
+    )
 }
 
 /// Whether a node is to be given another part in what is restored, beside all others: what it has its part in is gone.

@@ -45,7 +45,12 @@ fn bytes(path: &Path) -> Result<Vec<u8>, Fault> {
 /// `castrum validate`.
 pub(super) fn validate(args: &Blueprint, global: &Global) -> Result<u8, Fault> {
     let verdict = match Context::validated(&args.file, &bytes(&args.file)?) {
-        Ok(context) => Verdict { blueprint: Some(context.blueprint), findings: context.findings },
+        Ok(context) => {
+            if !is_stream(&args.file) {
+                Project::of(&args.file).for_cluster(&context.blueprint.name)?;
+            }
+            Verdict { blueprint: Some(context.blueprint), findings: context.findings }
+        }
         Err(Fault { findings: Some(findings), .. }) => Verdict { blueprint: None, findings: *findings },
         Err(fault) => return Err(fault),
     };

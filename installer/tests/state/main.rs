@@ -205,10 +205,14 @@ fn two_histories_are_refused_and_a_checkout_that_is_behind_is_brought_up() {
     // A lock file that nobody ever pinned, and one of another cluster.
     let mut other: serde_json::Value = serde_json::from_str(&newest).expect("JSON");
     other["founders"]["swarm"] = "masters-9".into();
-    for strange in [other.to_string(), oldest.replace("small", "other")] {
+    let cases = [
+        (other.to_string(), 13, ["are not of one history", "move `./castrum.lock` away"]),
+        (oldest.replace("small", "other"), 24, ["belongs to the cluster `other`", "cannot be renamed"]),
+    ];
+    for (strange, code, messages) in cases {
         fs::write(ben.path("castrum.lock"), &strange).expect("written");
         for words in [&["status"][..], &APPLY] {
-            ben.run(words).assert(13, &["are not of one history", "move `./castrum.lock` away"]);
+            ben.run(words).assert(code, &messages);
         }
         assert_eq!(ben.lock(), strange, "nothing was overwritten");
     }

@@ -68,7 +68,11 @@ impl Place {
     pub(crate) fn add_site(&mut self, site: &SiteName, cidr: Option<Ipv4Net>) {
         let number = u32::try_from(self.sites.len()).unwrap_or(u32::MAX);
         let new = Numbers { site: number % 16, next_host: 16, base: None };
-        self.sites.entry(site.clone()).or_insert(new).base = cidr.map(|cidr| cidr.network());
+        let numbers = self.sites.entry(site.clone()).or_insert(new);
+        // The range is fixed once a machine has an address from it.
+        if numbers.next_host == 16 {
+            numbers.base = cidr.map(|cidr| cidr.network());
+        }
     }
 
     pub(crate) fn find(&self, path: &ResourcePath) -> Option<&Resource> {

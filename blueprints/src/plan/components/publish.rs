@@ -32,9 +32,13 @@ pub(super) fn publish(
             None => give(draft, held, recalling(&content.manifest, recall)),
         };
     }
-    let closed = |name: &&ComponentName| {
-        let founds = draft.desired.founders.get(*name) == Some(held.name);
-        survey.restores.is_closed_to(name, founds)
+    let told = &held.heard.status.components;
+    let restore_due =
+        content.components.iter().any(|r| restores::is_due(&r.manifest, told.get(&r.manifest.name)));
+    let closed = |name: &&ComponentName| match draft.desired.founders.get(*name) {
+        // Without a founder the manifest keeps the node in its current membership, so another restore can go first.
+        None if restore_due => false,
+        founder => survey.restores.is_closed_to(name, founder == Some(held.name)),
     };
     // The restore waits for its founder, and says so.
     if prospect.given || nothing_yet || prospect.differing.iter().any(closed) {
@@ -52,10 +56,7 @@ pub(super) fn publish(
         let gate = Gate::Bundle { component: (**component).clone() };
         return await_depot(draft, held, (gate, waits_for), survey);
     }
-    let told = &held.heard.status.components;
-    let restores =
-        content.components.iter().any(|r| restores::is_due(&r.manifest, told.get(&r.manifest.name)))
-            || restores::rejoins(draft.desired, &prospect.differing);
+    let restores = restore_due || restores::rejoins(draft.desired, &prospect.differing);
     let ended = keys::interrupts_nothing(draft.desired, held, &prospect.differing);
     if let Some(refusal) = refused.filter(|_| !restores && !ended) {
         return match beside(held, &content.manifest) {
