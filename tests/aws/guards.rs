@@ -77,12 +77,16 @@ async fn copy_everything(peer: &Peer) -> Vec<String> {
         ("here/key/access", "CreateKeyPair", &[("KeyName", "copy")], "keyPairId"),
         (VOLUME, "CreateVolume", &[("Size", "10"), ZONE], "volumeId"),
         ("here/machine/agents-1", "RunInstances", &instance, "instanceId"),
-        ("here/machine/agents-1", "CreateNetworkInterface", &[in_subnet], "networkInterfaceId"),
     ] {
         let copy = create(peer, action, fields, id).await;
         copy_tags(peer, path, &copy).await;
         ids.push(copy);
     }
+    // The emulator does not tag an instance's network interface, so there are no tags to copy.
+    let interface = create(peer, "CreateNetworkInterface", &[in_subnet], "networkInterfaceId").await;
+    tag(peer, &interface, "castrum-cluster", CLUSTER).await;
+    tag(peer, &interface, "castrum-resource", "here/machine/agents-1").await;
+    ids.push(interface);
     // The emulator can only tag a placement group when it creates it.
     let placement = [
         ("GroupName", "copy"),

@@ -402,7 +402,17 @@ fn whoever_is_left_founds_from_a_backup_also_when_its_store_has_no_majority_any_
     sketch.phase("masters-3", "store", Phase::Failing);
     let snapshots = ["store", "pool"].map(|of| restore(of, "one").snapshot.digest);
     sketch.observed.filled(&castrum_tests::sketch::name("masters-3"), snapshots);
-    assert!(sketch.steps().contains(&"found pool".to_owned()), "{:#?}", sketch.plan());
+    let steps = sketch.steps();
+    assert!(
+        steps.iter().any(|step| step.starts_with("publish masters-3")),
+        "the store goes first: {steps:?}"
+    );
+    assert!(!steps.contains(&"found pool".to_owned()), "{steps:?}");
+    sketch.phase("masters-3", "store", Phase::Healthy);
+    sketch.says("masters-3", |status| {
+        status.components.get_mut("store").expect("installed").restored = Some("one".to_owned());
+    });
+    assert!(sketch.steps().contains(&"found pool".to_owned()), "{:?}", sketch.steps());
 }
 
 #[test]
