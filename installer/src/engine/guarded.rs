@@ -13,7 +13,7 @@ use castrum_provider::{
 use super::Sites;
 
 impl Sites {
-    /// Makes `site` appear blind whenever it reports another identity than `pinned`, so that nothing is planned there.
+    /// Makes `site` appear unobserved whenever it reports another identity than `pinned`, so that nothing is planned there.
     pub fn require_identity(&mut self, site: &SiteName, pinned: &str) {
         if let Some(provider) = self.0.get_mut(site) {
             let guard = Guard::Identity { site: site.clone(), pinned: pinned.to_owned() };

@@ -32,10 +32,10 @@ def calls():
 const CANARY: &str = "5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e";
 
 /// Long enough for a busy machine. Tests of a deadline set a shorter one.
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn deadlines() -> Deadlines {
-    Deadlines { greeting: PATIENCE, look: PATIENCE, make: PATIENCE }
+    Deadlines { greeting: TIMEOUT, look: TIMEOUT, make: TIMEOUT }
 }
 
 fn program(text: &str) -> (TempDir, Executable) {
@@ -83,7 +83,7 @@ async fn what_is_no_provider_is_told_apart_from_what_dies_and_what_is_silent() {
     let silent = silent.err().expect("it does not answer");
     assert_eq!(silent.class, FailureClass::Transient);
     assert!(silent.message.contains("did not answer the greeting"), "{silent:?}");
-    assert!(began.elapsed() < PATIENCE);
+    assert!(began.elapsed() < TIMEOUT);
     let nothing = Executable::at("bad", "/nowhere/castrum-provider-bad");
     let nothing = ProcessProvider::start(nothing, hello(ClusterId::from_bytes([7; 6])), deadlines()).await;
     assert_eq!(nothing.err().expect("no program").class, FailureClass::Invalid);
@@ -226,7 +226,7 @@ time.sleep(600)
     let failure = provider.ensure(&network()).await.expect_err("no answer");
     assert_eq!(failure.class, FailureClass::Transient);
     assert!(failure.message.contains("did not answer within"), "{failure:?}");
-    assert!(began.elapsed() < PATIENCE);
+    assert!(began.elapsed() < TIMEOUT);
     let pids = std::fs::read_to_string(folder.path().join("castrum-provider-bad.pids")).expect("pids");
     gone(pids.trim()).await;
 }
@@ -235,7 +235,7 @@ time.sleep(600)
 async fn gone(pid: &str) {
     let began = Instant::now();
     while std::path::Path::new("/proc").join(pid).exists() {
-        assert!(began.elapsed() < PATIENCE, "process {pid} is still there");
+        assert!(began.elapsed() < TIMEOUT, "process {pid} is still there");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -285,7 +285,7 @@ for line in sys.stdin:
     let log = || std::fs::read_to_string(folder.path().join("castrum-provider-bad.log")).unwrap_or_default();
     let began = Instant::now();
     while log() != "call 1\ncancel 1\n" {
-        assert!(began.elapsed() < PATIENCE, "{:?}", log());
+        assert!(began.elapsed() < TIMEOUT, "{:?}", log());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
