@@ -54,7 +54,7 @@ pub enum SettingType {
     Cidr,
     /// An IPv4 host address with the prefix length of its network, such as `172.26.0.1/24`.
     HostCidr,
-    /// A list of IPv4 or IPv6 addresses.
+    /// A list of IPv4 or IPv6 addresses of other hosts: no loopback, unspecified or multicast address.
     IpList,
 }
 
@@ -148,11 +148,12 @@ impl Setting {
                 "a duration such as `7d` or `1h30m`, with the units y, w, d, h, m, s or ms",
             ),
             SettingType::IpList => {
+                let is_remote = |ip: IpAddr| !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast());
                 let is_address =
-                    |item: &Value| item.as_str().is_some_and(|text| text.parse::<IpAddr>().is_ok());
+                    |item: &Value| item.as_str().is_some_and(|text| text.parse().is_ok_and(is_remote));
                 require(
                     value.as_array().is_some_and(|items| items.iter().all(is_address)),
-                    "a list of IP addresses such as `[192.0.2.53]`",
+                    "a list of IP addresses such as `[192.0.2.53]`, without loopback, unspecified or multicast addresses",
                 )
             }
             SettingType::Cidr | SettingType::HostCidr => {
@@ -292,7 +293,11 @@ mod tests {
                 json!(["172.26.0.1/24"]),
                 json!(["172.26.0.0/24", "172.26.0.255/24", "172.26.0.1/32", "127.0.0.1/8"]),
             ),
-            ("type: ipList", json!([[], ["192.0.2.1", "::1"]]), json!(["192.0.2.1", ["dns"], [1]])),
+            (
+                "type: ipList",
+                json!([[], ["192.0.2.1", "2001:db8::1"]]),
+                json!(["192.0.2.1", ["dns"], [1], ["127.0.0.1"], ["0.0.0.0"]]),
+            ),
             ("containerRange: false", json!([3]), json!(["3", null])),
         ];
         for (declaration, valid, invalid) in cases {

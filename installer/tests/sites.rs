@@ -265,7 +265,7 @@ fn destroy_lists_the_resources_before_it_asks() {
 }
 
 #[test]
-fn a_site_with_another_identity_is_refused_until_it_is_forgotten() {
+fn a_site_with_another_identity_is_refused() {
     let place = Place::applied(&with_settings("account: prod"));
     assert_eq!(place.lock()["sites"]["here"]["identity"], "prod");
     place.run(&["forget", "here", "--yes"], 64);
@@ -277,9 +277,9 @@ fn a_site_with_another_identity_is_refused_until_it_is_forgotten() {
     place.declare(&with_settings("account: prod"));
     let lock = place.lock().to_string().replace("\"identity\":\"prod\"", "\"identity\":\"closed\"");
     std::fs::write(place.0.path().join("castrum.lock"), lock).expect("written");
-    place.refuses(&["destroy --yes"], 24, "`castrum forget here`");
-    place.run(&["forget", "here", "--yes"], 0);
-    place.run(&["destroy", "--yes"], 0);
+    place.refuses(&["destroy --yes"], 24, "pins `closed`");
+    // Otherwise wrong credentials could make Castrum lose track of a running cluster.
+    place.refuses(&["forget here --yes"], 64, "cannot forget `here`");
 }
 
 #[test]

@@ -70,6 +70,18 @@ fn invalid_site_settings_are_rejected() {
 }
 
 #[test]
+fn a_size_that_the_instance_type_overrides_gets_a_warning() {
+    for (instance_type, warns) in [("large", true), ("{ agent: large }", true), ("{ master: large }", false)]
+    {
+        let site = format!("absent, settings: {{ instanceType: {instance_type} }}");
+        let folder = project(&blueprint(&site, ", size: { cpus: 8 }", ""));
+        let output = castrum(folder.path(), &["validate"]);
+        assert_ends(&output, 0, &[]);
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("`size.cpus` has no effect"), warns);
+    }
+}
+
+#[test]
 fn fields_that_the_provider_cannot_apply_are_rejected() {
     for field in ["size: { cpus: 4 }", "zones: [a]", "disks: [{ size: 1GiB, mount: /data }]"] {
         assert_rejected(&blueprint("ssh", &format!("{TWO}, {field}"), ""), 6, "`ssh` does not support");

@@ -1,9 +1,11 @@
 //! Fields that are well-formed but that the provider or the role cannot apply.
 
+use serde_json::Value;
+
 use super::Check;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::written::WrittenGroup;
+use crate::document::written::{Given, WrittenGroup};
 use crate::names::Role;
 
 /// Provider, group field, and the reason why the provider cannot apply the field.
@@ -25,6 +27,7 @@ impl Check<'_> {
                 self.key_error(Code::Conflict, path, message, &format!("remove `{field}`"));
             }
         }
+        self.overridden_size(group);
         let has_firewall = !matches!(provider, "ssh" | "local");
         if has_firewall && group.role == Some(Role::Agent) && !group.open_ports.is_empty() {
             self.advise(
@@ -32,6 +35,28 @@ impl Check<'_> {
                 "private agents have no public address, so these ports are only reachable inside the site",
                 "open the ports on a group with `role: public-agent` to reach them from outside",
             );
+        }
+    }
+
+    /// A site's `instanceType` decides the processors and memory of the machines that it applies to.
+    fn overridden_size(&mut self, group: &WrittenGroup) {
+        let site = match (&group.site, self.written.sites.as_slice()) {
+            (Given::No, [only]) => Some(only),
+            (Given::Yes(name), sites) => sites.iter().find(|site| site.name == *name),
+            _ => None,
+        };
+        let overrides = match site.and_then(|site| site.settings.get("instanceType")) {
+            Some(Value::Object(by_role)) => {
+                group.role.is_some_and(|role| by_role.contains_key(role.as_str()))
+            }
+            other => other.is_some(),
+        };
+        for field in ["cpus", "memory"] {
+            let path = steps!["groups", group.name.as_str(), "size", field];
+            if overrides && self.document.contains(path) {
+                let message = format!("`size.{field}` has no effect, because the site sets `instanceType`");
+                self.advise(path, message, "remove one of them; changing either replaces the machines");
+            }
         }
     }
 

@@ -9,12 +9,12 @@ use super::output;
 use super::run::{ask, run_id};
 
 /// `castrum forget`.
-pub(super) async fn forget(args: &Forget) -> Result<u8, Fault> {
+pub(super) fn forget(args: &Forget) -> Result<u8, Fault> {
     let context = Context::load(&args.blueprint.file)?;
     let _guard = guard(&context.project, &run_id(), "forget")?;
     let mut lock = context.existing_lock()?;
     let (name, former) = (&args.name, lock.former(&context.blueprint));
-    if !former.contains(name) && !context.has_other_identity(name, &lock).await {
+    if !former.contains(name) {
         let known: Vec<&str> = former.iter().map(String::as_str).collect();
         let hint = if known.is_empty() {
             "nothing is looked for that the blueprint does not declare".to_owned()
@@ -22,7 +22,7 @@ pub(super) async fn forget(args: &Forget) -> Result<u8, Fault> {
             format!("there are {}", known.join(", "))
         };
         let text = format!(
-            "`{name}` is no site, and no node with a machine that was lent, that is declared no more"
+            "cannot forget `{name}`: it is not a site or an existing host that was removed from the blueprint"
         );
         return Err(Fault::new(code::USAGE, text).hint(hint));
     }

@@ -102,7 +102,7 @@ fn run(cli: &Cli) -> Result<u8, Fault> {
         Command::Rollback(args) => waiting(&args.blueprint.file, upgrade::rollback(args, global)),
         Command::Destroy(args) => waiting(&args.blueprint.file, destroy::destroy(args, global)),
         Command::Unlock(args) => unlock::unlock(args),
-        Command::Forget(args) => waiting(&args.blueprint.file, forget::forget(args)),
+        Command::Forget(args) => waiting(&args.blueprint.file, async { forget::forget(args) }),
         Command::Recover(args) => waiting(&args.blueprint.file, recover::recover(args, global)),
         Command::Backup(args) => waiting(args.file(), backup::backup(args, global)),
         Command::Restore(args) => waiting(&args.blueprint.file, restore::restore(args, global)),

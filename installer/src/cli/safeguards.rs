@@ -30,7 +30,7 @@ pub(super) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &L
         )
         .hint("use the credentials, region or host that the cluster was created with")
         .hint("to move the cluster, declare a second site and move the groups there")
-        .hint(format!("if the pinned site no longer exists, run `castrum forget {site}`")));
+        .hint(format!("if the pinned site is gone for good, remove it from the blueprint and run `castrum forget {site}`")));
     }
     sites.require_identity(site, pinned);
     Ok(())

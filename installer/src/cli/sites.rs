@@ -46,14 +46,6 @@ impl Context {
         Ok(sites)
     }
 
-    /// Whether the declared site `name` reports another identity than the lock file pins.
-    pub(super) async fn has_other_identity(&self, name: &str, lock: &Lock) -> bool {
-        let Some((name, site)) = self.blueprint.sites.get_key_value(name) else { return false };
-        let world = World::new(lock.cluster.clone());
-        let Ok(provider) = self.open((name, site), lock, &world).await else { return false };
-        verify_identity(&mut Sites([(name.clone(), provider)].into()), name, lock).await.is_err()
-    }
-
     /// The provider of a site that is declared no more.
     async fn open_former(
         &self,

@@ -35,8 +35,8 @@ pub(crate) fn validate(request: &ValidationRequest) -> Validation {
 fn check_format(name: &str, value: &Value) -> Option<SettingProblem> {
     let text = value.as_str().unwrap_or_default();
     let (valid, expected) = match name {
-        // The sizes that EC2 allows for a VPC.
-        "cidr" => return check_prefix(name, value, 16..=28),
+        // EC2 allows a VPC of at most /16 and a subnet of at least /28. A /24 has room for sixteen subnets.
+        "cidr" => return check_prefix(name, value, 16..=24),
         "region" => (is_region(text), "a region such as `eu-central-1`"),
         "endpoint" => {
             let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
