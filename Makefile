@@ -33,7 +33,7 @@ setup:
 # Lightly optimized, and the two programs share their compiled dependencies.
 build-quick:
 	cargo build --profile quick --package castrum --package castrum-agent
-	install -D -t $(DIST) $(TARGET)/quick/castrum $(TARGET)/quick/castrum-agent
+	install -D --strip -t $(DIST) $(TARGET)/quick/castrum $(TARGET)/quick/castrum-agent
 
 # Fully optimized, for production use.
 build: agent

@@ -171,30 +171,21 @@ async fn liars_are_refused_and_the_next_one_is_asked() {
 #[tokio::test]
 async fn a_busy_master_is_asked_again() {
     let world = World::new(1);
-    let limits = castrum_agent::api::Limits { blobs: 0, ..castrum_agent::api::Limits::default() };
+    let limits = castrum_agent::api::Limits { blobs: 1, ..castrum_agent::api::Limits::default() };
     let master = world.master_with(1, limits).await;
-    let bytes = bytes();
-    let blob = blob(&bytes);
-    master.ctx.depot.put(&blob.digest, &mut bytes.as_slice()).unwrap();
+    let (blob, stalled) = stall_a_download(&world, &master).await;
     let node = world.agent(7).await;
-    let (depot, wanted) = (Arc::clone(&node.ctx.depot), blob.clone());
-    let fetching = tokio::spawn(async move { depot.fetch(&wanted).await });
+    let depot = Arc::clone(&node.ctx.depot);
+    let fetching = tokio::spawn(async move { depot.fetch(&blob).await });
     tokio::time::sleep(std::time::Duration::from_millis(300)).await;
     assert!(!fetching.is_finished());
-    let address = master.address;
-    let (identity, tls) = (master.ctx.identity.clone(), master.tls.clone());
-    master.kill().await;
-    let _master = Node::start(identity, tls, address.ip(), castrum_agent::api::Limits::default()).await;
+    drop(stalled);
     soon("its turn", fetching).await.unwrap().unwrap();
 }
 
-#[tokio::test]
-async fn who_takes_nothing_of_a_blob_does_not_keep_others_from_it() {
-    let world = World::new(1);
-    let unread = std::time::Duration::from_millis(500);
-    let limits = castrum_agent::api::Limits { blobs: 1, unread, ..castrum_agent::api::Limits::default() };
-    let master = world.master_with(1, limits).await;
-    // More than both ends of a connection hold back.
+/// Stores a blob on `master` and requests it without reading it. The returned connection occupies one download slot.
+async fn stall_a_download(world: &World, master: &Node) -> (Blob, impl Sized + use<>) {
+    // More than the socket buffers of both ends hold.
     let bytes = vec![7; 64 << 20];
     let blob = blob(&bytes);
     master.ctx.depot.put(&blob.digest, &mut bytes.as_slice()).unwrap();
@@ -204,6 +195,16 @@ async fn who_takes_nothing_of_a_blob_does_not_keep_others_from_it() {
     let mut answer = [0; 12];
     idle.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 200");
+    (blob, idle)
+}
+
+#[tokio::test]
+async fn who_takes_nothing_of_a_blob_does_not_keep_others_from_it() {
+    let world = World::new(1);
+    let unread = std::time::Duration::from_millis(500);
+    let limits = castrum_agent::api::Limits { blobs: 1, unread, ..castrum_agent::api::Limits::default() };
+    let master = world.master_with(1, limits).await;
+    let (blob, _stalled) = stall_a_download(&world, &master).await;
     let node = world.agent(7).await;
     soon("its turn", node.ctx.depot.fetch(&blob)).await.unwrap();
 }
