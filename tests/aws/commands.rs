@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use castrum::artifacts::Cache;
+use castrum_artifacts::Cache;
 use castrum_tests::moto::{Peer, environment, plant, wrapped};
 use serde_json::Value;
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use castrum_blueprints::names::ClusterId;
+use castrum_model::names::ClusterId;
 use castrum_provider::Failure;
 use castrum_provider::conformance::{Candidate, Ground, Opened, Suite, Verdict};
 use castrum_tests::cluster::site;

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use castrum_blueprints::change::Class;
-use castrum_blueprints::names::{ResourceKind, Role};
-use castrum_blueprints::resource::{MachineSpec, ResourceSpec};
+use castrum_config::stack::Class;
+use castrum_model::names::{ResourceKind, Role};
+use castrum_model::resource::{MachineSpec, ResourceSpec};
 use castrum_provider::{FailureClass, Provider as _, Wanted};
 use castrum_tests::cluster::{site, small};
 use castrum_tests::moto::{Camp, Peer, provider, settings, wrapped};
@@ -131,7 +131,7 @@ async fn copy_elb(peer: &Peer, kind: &str, name: &str, fields: &[(&str, &str)]) 
 
 async fn applied() -> Camp {
     let camp = Camp::new(Peer::start(), small(1)).await;
-    assert_eq!(camp.apply().await.0.progress, Some(castrum_blueprints::plan::Progress::Converged));
+    assert_eq!(camp.apply().await.0.progress, Some(castrum_planner::plan::Progress::Converged));
     camp
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use castrum_blueprints::plan::Progress;
+use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::moto::{Camp, Peer, Stop};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::plan::Progress;
+use castrum_planner::plan::Progress;
 use castrum_tests::cluster::small;
 use castrum_tests::moto::{ApiCall, Camp, Peer, plant};
 

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::names::{ResourceKind, ResourcePath};
-use castrum_blueprints::resource::ResourceSpec;
+use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_model::resource::ResourceSpec;
 use castrum_provider::{BootData, Failure, Provider as _, Wanted};
 use castrum_tests::cluster::small;
 use castrum_tests::moto::{Camp, Peer, Stop};

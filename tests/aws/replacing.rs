@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use castrum::pin::pin_newest_images;
-use castrum_blueprints::change::{Class, Remade, machines, replace_others};
-use castrum_blueprints::names::ResourceKind;
-use castrum_blueprints::plan::Progress;
+use castrum_config::stack::Class;
+use castrum_engine::pin::pin_newest_images;
+use castrum_model::names::ResourceKind;
+use castrum_planner::change::{Remade, machines, replace_others};
+use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{site, small};
 use castrum_tests::moto::{Camp, Peer, plant};
 use serde_json::json;
@@ -59,7 +60,7 @@ pub async fn replaces(camp: &Camp, nodes: &[&str]) {
 async fn machines_of_another_type_or_in_another_zone_take_the_place_of_the_former() {
     let (mut camp, before) = made().await;
     assert_eq!(take_in(&camp).await, []);
-    let agents = || "agents".parse::<castrum_blueprints::names::GroupName>().unwrap();
+    let agents = || "agents".parse::<castrum_model::names::GroupName>().unwrap();
     camp.cluster.blueprint.groups.get_mut(&agents()).unwrap().size.cpus = 4;
     let nodes = ["agents-1", "agents-2"].map(str::to_owned).to_vec();
     assert_eq!(take_in(&camp).await, [(Class::Recreate, nodes)]);

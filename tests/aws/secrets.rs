@@ -1,6 +1,6 @@
 //! What is secret is said nowhere: not in a log, an error, an answer, a tag or an argument.
 
-use castrum_blueprints::names::ResourceKind;
+use castrum_model::names::ResourceKind;
 use castrum_provider::{BootData, Provider as _, Wanted};
 use castrum_tests::cluster::small;
 use castrum_tests::moto::{Camp, Peer, provider, settings, wrapped};

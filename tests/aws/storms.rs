@@ -3,8 +3,8 @@
 
 use std::time::Instant;
 
-use castrum_blueprints::names::Role;
-use castrum_blueprints::plan::Progress;
+use castrum_model::names::Role;
+use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::moto::{Camp, Peer, settings};
 use serde_json::{Value, json};

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use castrum_blueprints::boot::{BOOT_FILE, BootConfig};
-use castrum_blueprints::manifest::AGENT_PORT;
-use castrum_blueprints::names::Role;
-use castrum_blueprints::trust::{node_dns, role_dns};
+use castrum_model::boot::{BOOT_FILE, BootConfig};
+use castrum_model::names::Role;
+use castrum_model::network::AGENT_PORT;
+use castrum_model::trust::{node_dns, role_dns};
 use serde_json::{Value, json};
 
 use crate::world::{Running, World, until};

@@ -3,9 +3,9 @@
 use std::fs::File;
 use std::time::Duration;
 
-use castrum::keyring::Sealer;
-use castrum_blueprints::backup::Backup;
-use castrum_blueprints::names::Digest;
+use castrum_engine::keyring::Sealer;
+use castrum_model::names::Digest;
+use castrum_planner::backup::Backup;
 use castrum_provider::PowerState;
 use ring::rand::SystemRandom;
 use serde_json::Value;

@@ -87,7 +87,7 @@ impl Canary {
             serde_json::from_str(user_data.trim_start_matches("#cloud-config\n")).expect("user-data is JSON");
         let files = yaml["write_files"].as_array().expect("files");
         let file =
-            files.iter().find(|file| file["path"] == castrum_blueprints::boot::TOKEN_FILE).expect("a token");
+            files.iter().find(|file| file["path"] == castrum_model::boot::TOKEN_FILE).expect("a token");
         let token = file["content"].as_str().expect("a text").trim();
         self.secrets.push((format!("join token of {node}"), token.to_owned()));
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use castrum_blueprints::wire::HeardStatus;
+use castrum_model::wire::HeardStatus;
 
 use crate::faults::FAKE_TIME;
 use crate::world::{World, until, whether};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use castrum_blueprints::event::What;
+use castrum_planner::event::What;
 
 use crate::world::{APPLY, World};
 

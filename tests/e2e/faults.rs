@@ -7,10 +7,10 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::event::{Event, What};
-use castrum_blueprints::lock::Lock;
-use castrum_blueprints::manifest::Manifest;
-use castrum_blueprints::names::NodeName;
+use castrum_model::manifest::Manifest;
+use castrum_model::names::NodeName;
+use castrum_planner::event::{Event, What};
+use castrum_planner::lock::Lock;
 use castrum_provider::{PowerState, Publication};
 use castrum_tests::tell;
 

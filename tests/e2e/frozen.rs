@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use castrum::project::Project;
-use castrum_blueprints::event::What;
-use castrum_blueprints::names::NodeName;
+use castrum_engine::project::Project;
+use castrum_model::names::NodeName;
+use castrum_planner::event::What;
 use castrum_provider::PowerState;
 
 use crate::world::{APPLY, LARGE, Running, World, of_step};

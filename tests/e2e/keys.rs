@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use castrum::keyring::{EnrolError, NodeIdentity};
-use castrum_blueprints::names::Role;
+use castrum_engine::keyring::{EnrolError, NodeIdentity};
+use castrum_model::names::Role;
 use ring::rand::SystemRandom;
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use castrum_blueprints::event::Event;
+use castrum_planner::event::Event;
 
 use crate::world::{SMALL, World, is, of_component, of_node, of_step};
 

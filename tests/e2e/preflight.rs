@@ -6,7 +6,7 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::preflight::Subject;
+use castrum_model::preflight::Subject;
 use serde_json::Value;
 
 use crate::world::{APPLY, World, catch};

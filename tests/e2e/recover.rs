@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum::keyring::{KeyringFile, Unlock};
-use castrum::link::{ClientTls, Direct, MasterClient};
-use castrum::trust::Trust;
-use castrum_blueprints::manifest::AGENT_PORT;
+use castrum_engine::keyring::{KeyringFile, Unlock};
+use castrum_engine::link::{ClientTls, Direct, MasterClient};
+use castrum_engine::trust::Trust;
+use castrum_model::network::AGENT_PORT;
 use castrum_provider::PowerState;
 
 use crate::world::{APPLY, Ran, Running, World, block_on, catch, of_step, whether};
@@ -103,7 +103,7 @@ fn the_loss_is_said(world: &World) {
 
 /// As a user whose home holds the key that the blueprint names.
 fn start(world: &World, key: &Key, words: &[&str]) -> Running {
-    let cache = castrum::artifacts::Cache::default_root();
+    let cache = castrum_artifacts::Cache::default_root();
     let mut command = world.castrum_in(world.dir());
     command.arg("recover").args(words).env("HOME", &key.home).env_remove("SSH_AUTH_SOCK");
     command.env("XDG_CACHE_HOME", cache.parent().expect("a folder"));

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum::project::Project;
-use castrum_blueprints::names::Digest;
+use castrum_engine::project::Project;
+use castrum_model::names::Digest;
 
 use crate::world::{APPLY, Ran, World, catch, of_step, until, whether};
 
@@ -248,7 +248,7 @@ pub(super) fn python(world: &World, script: &str, arg: &str) -> String {
 pub(super) fn lend_master_key(world: &World, path: &str) {
     let pair = world.inside("masters-1", "cd /var/lib/castrum/pki && cat node.crt node.key");
     let path = world.root("agents-1").join(path.trim_start_matches('/'));
-    castrum::project::write_whole(&path, pair.as_bytes(), 0o600).expect("written");
+    castrum_engine::project::write_whole(&path, pair.as_bytes(), 0o600).expect("written");
 }
 
 fn address(world: &World, node: &str) -> String {

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use castrum_blueprints::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
-use castrum_blueprints::trust::node_dns;
-use castrum_blueprints::wire::JoinAnswer;
+use castrum_model::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
+use castrum_model::trust::node_dns;
+use castrum_model::wire::JoinAnswer;
 
 use crate::world::{Running, World, catch, program, whether};
 

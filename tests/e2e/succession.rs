@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castrum_blueprints::names::Digest;
-use castrum_blueprints::status::NodeStatus;
+use castrum_model::names::Digest;
+use castrum_model::status::NodeStatus;
 
 use crate::world::{APPLY, Ran, Running, SMALL, World, program};
 

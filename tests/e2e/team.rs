@@ -1,16 +1,16 @@
 //! A cluster whose state lies in a bucket: after a disaster it takes the blueprint, the credentials and the passphrase, and
 //! nothing else of the machine that made it.
 
-#[path = "../../installer/tests/state/peer.rs"]
+#[path = "../../installer/cli/tests/state/peer.rs"]
 mod peer;
 
 use std::fs;
 use std::path::PathBuf;
 
-use peer::Peer;
 use serde_json::Value;
 
 use crate::world::{APPLY, Ran, Running, World};
+use peer::Peer;
 
 const PAIR: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";

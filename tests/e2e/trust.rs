@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use castrum::trust::unix_seconds;
-use castrum_blueprints::boot::BootConfig;
-use castrum_blueprints::manifest::{Manifest, SignedManifest};
-use castrum_blueprints::names::ComponentName;
+use castrum_engine::trust::unix_seconds;
+use castrum_model::boot::BootConfig;
+use castrum_model::manifest::{Manifest, SignedManifest};
+use castrum_model::names::ComponentName;
 use castrum_provider::Publication;
 use ring::rand::SystemRandom;
 
@@ -110,7 +110,7 @@ fn manifests_that_are_old_or_forged_are_refused(world: &World) {
 }
 
 fn a_corrupted_blob_is_not_unpacked(world: &World) {
-    let lock = castrum::project::Project::of(&world.blueprint())
+    let lock = castrum_engine::project::Project::of(&world.blueprint())
         .read_lock()
         .expect("a lock file")
         .expect("it is there");

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use castrum_blueprints::boot::{BOOT_FILE, BootConfig, BootDisk, UserData, user_data};
-use castrum_blueprints::trust::JoinToken;
+use castrum_config::user_data::{BootDisk, UserData, user_data};
+use castrum_model::boot::{BOOT_FILE, BootConfig};
+use castrum_model::trust::JoinToken;
 
 use crate::world::World;
 

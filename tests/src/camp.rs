@@ -1,7 +1,7 @@
 //! A small stack for tests, in the shape of a real one: a quorum store, runtimes, a pool that is founded once and joined
 //! by everybody, and what stands on it.
 
-use castrum_blueprints::stack::{Stack, StackFiles};
+use castrum_config::stack::{Stack, StackFiles};
 
 const STACK: &str = r#"
 apiVersion: castrum.stack/v1

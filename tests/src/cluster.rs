@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::blueprint::{
-    Access, Blueprint, Disk, Group, Limits, PreflightChoice, Site, Size, StackChoice,
-};
-use castrum_blueprints::desired::{Desired, resolve};
-use castrum_blueprints::lock::{Lock, LockedComponent};
-use castrum_blueprints::manifest::Blob;
-use castrum_blueprints::names::{Digest, ResourceKind, Role, SiteName};
-use castrum_blueprints::resource::Abilities;
-use castrum_blueprints::stack::Stack;
+use castrum_config::blueprint::{Access, Blueprint, Group, Limits, PreflightChoice, Site, StackChoice};
+use castrum_config::stack::Stack;
+use castrum_model::manifest::Blob;
+use castrum_model::names::{Digest, ResourceKind, Role, SiteName};
+use castrum_model::resource::{Abilities, Disk, Size};
+use castrum_planner::desired::{Desired, resolve};
+use castrum_planner::lock::{Lock, LockedComponent};
 use serde_json::{Value, json};
 
 /// A declared cluster.
@@ -38,7 +36,7 @@ pub fn site() -> SiteName {
 impl Cluster {
     /// One without any group yet.
     pub fn new(stack: Stack) -> Self {
-        let name = "demo".parse::<castrum_blueprints::names::ClusterName>().expect("a name");
+        let name = "demo".parse::<castrum_model::names::ClusterName>().expect("a name");
         let mut lock = Lock::new("0123456789ab".parse().expect("an id"), name.clone());
         lock.agent = Some(blob("agent"));
         for (component, declared) in &stack.components {

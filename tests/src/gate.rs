@@ -15,18 +15,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
 use async_trait::async_trait;
-use castrum::cancel::{Cancel, Canceller};
-use castrum::engine::{Engine, ProjectPort, Sites, Tickets};
-use castrum::events::{Events, Listener};
-use castrum_blueprints::availability::{Leave, Left};
-use castrum_blueprints::charter::Charter;
-use castrum_blueprints::desired::Desired;
-use castrum_blueprints::event::{Event, What};
-use castrum_blueprints::keys::{Keys, NodeKeys, Stage};
-use castrum_blueprints::manifest::Blob;
-use castrum_blueprints::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
-use castrum_blueprints::observed::Observed;
-use castrum_blueprints::plan::Step;
+use castrum_engine::cancel::{Cancel, Canceller};
+use castrum_engine::engine::{Engine, ProjectPort, Sites, Tickets};
+use castrum_engine::events::{Events, Listener};
+use castrum_model::availability::{Leave, Left};
+use castrum_model::charter::Charter;
+use castrum_model::keys::{Keys, NodeKeys, Stage};
+use castrum_model::manifest::Blob;
+use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
+use castrum_planner::desired::Desired;
+use castrum_planner::event::{Event, What};
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::Step;
 use castrum_provider::{
     Abilities, Clock, Enrollment, Ensured, Failure, FailureClass, Fleet, News, Observation, Power,
     PowerState, Provider, Publication, Reach, Removed, Wanted,

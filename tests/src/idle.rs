@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use castrum::keyring::{Keyring, NodeIdentity};
-use castrum::trust::unix_seconds;
-use castrum_blueprints::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
-use castrum_blueprints::names::{ClusterId, NodeName, Role};
+use castrum_engine::keyring::{Keyring, NodeIdentity};
+use castrum_engine::trust::unix_seconds;
+use castrum_model::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
+use castrum_model::names::{ClusterId, NodeName, Role};
 use ring::rand::SystemRandom;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;

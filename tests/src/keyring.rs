@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use castrum_blueprints::keys::{Keys, NodeKeys, Stage};
-use castrum_blueprints::names::{NodeName, Timestamp};
+use castrum_model::keys::{Keys, NodeKeys, Stage};
+use castrum_model::names::{NodeName, Timestamp};
 use castrum_provider::{Failure, FailureClass};
 use castrum_provider_sim::World;
 

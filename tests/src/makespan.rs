@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::event::What;
-use castrum_blueprints::names::Role;
-use castrum_blueprints::plan::Progress;
-use castrum_blueprints::stack::Stack;
+use castrum_config::stack::Stack;
+use castrum_model::names::Role;
+use castrum_planner::event::What;
+use castrum_planner::plan::Progress;
 use castrum_provider_sim::{Lane, Limit};
 
 use crate::clouds;

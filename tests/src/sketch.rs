@@ -1,10 +1,10 @@
 //! Observed worlds drawn by hand: a whole cluster as a run saw it at its end, from which a test takes things away.
 
-use castrum_blueprints::desired::Desired;
-use castrum_blueprints::names::{ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Timestamp};
-use castrum_blueprints::observed::Observed;
-use castrum_blueprints::plan::{Action, Forecast, Gate, Plan, Progress, Step, plan};
-use castrum_blueprints::status::{NodeStatus, Phase};
+use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Timestamp};
+use castrum_model::status::{NodeStatus, Phase};
+use castrum_planner::desired::Desired;
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::{Action, Forecast, Gate, Plan, Progress, Step, plan};
 use castrum_provider_sim::Settings;
 
 use crate::cluster::{Cluster, site};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::availability::Leave;
-use castrum_blueprints::names::{ComponentName, NodeName, ResourcePath, Role};
+use castrum_model::availability::Leave;
+use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role};
 use castrum_provider_sim::{Happened, Happening, Joining};
 
 use crate::rig::Rig;

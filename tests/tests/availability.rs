@@ -1,10 +1,10 @@
 //! Nodes that shall take no workload: what is planned for them, what is waited for, and what becomes of it when something
 //! breaks on the way.
 
-use castrum_blueprints::availability::{Availability, AvailabilityStatus, PinnedAvailability};
-use castrum_blueprints::plan::{Action, Area, Gate, Progress};
-use castrum_blueprints::resource::Blind;
-use castrum_blueprints::wire::Published;
+use castrum_model::availability::{Availability, AvailabilityStatus, PinnedAvailability};
+use castrum_model::resource::Blind;
+use castrum_model::wire::Published;
+use castrum_planner::plan::{Action, Area, Gate, Progress};
 use castrum_provider::{Power as _, PowerState};
 use castrum_provider_sim::{Component, Happened, Range, Settings};
 use castrum_tests::cluster::small;
@@ -180,7 +180,7 @@ fn pin(rig: &Rig, nodes: &[&str], want: Availability) {
     });
 }
 
-fn is_drained(outcome: &castrum::engine::Outcome, node: &str) -> bool {
+fn is_drained(outcome: &castrum_engine::engine::Outcome, node: &str) -> bool {
     let heard = outcome.observed.nodes[&name(node)].heard.as_ref().expect("heard");
     let said = heard.status.availability.as_ref();
     said.is_some_and(|said| said.want == Availability::Drained && said.reached && said.workload == Some(0))
@@ -207,7 +207,7 @@ fn nodes_are_drained_at_once_twice_and_called_back_and_nothing_restarts() {
         rig.project.change(|lock| lock.availability.clear());
         let (outcome, heard) = rig.apply().await.expect("rendered");
         assert_eq!((outcome.progress, heard.started().len()), (Some(Progress::Converged), 3));
-        let said = |outcome: &castrum::engine::Outcome| {
+        let said = |outcome: &castrum_engine::engine::Outcome| {
             outcome
                 .observed
                 .nodes

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castrum::engine::Outcome;
-use castrum_blueprints::availability::{Availability, AvailabilityStatus, PinnedAvailability};
-use castrum_blueprints::change::makeups;
-use castrum_blueprints::lock::{LockedComponent, LockedPackage};
-use castrum_blueprints::names::{ComponentName, Digest, Role};
-use castrum_blueprints::observed::Observed;
-use castrum_blueprints::plan::{Action, Progress, forecast, prove};
-use castrum_blueprints::status::Phase;
+use castrum_engine::engine::Outcome;
+use castrum_model::availability::{Availability, AvailabilityStatus, PinnedAvailability};
+use castrum_model::names::{ComponentName, Digest, Role};
+use castrum_model::status::Phase;
+use castrum_planner::change::makeups;
+use castrum_planner::lock::{LockedComponent, LockedPackage};
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::{Action, Progress, forecast, prove};
 use castrum_provider_sim::{Component, Happened, Range, Settings};
 use castrum_tests::cluster::{Cluster, blob};
 use castrum_tests::gate::{Gate, Moment};

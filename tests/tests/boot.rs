@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use castrum_blueprints::boot::{BootDisk, DISKS_SCRIPT};
+use castrum_config::user_data::{BootDisk, DISKS_SCRIPT};
 
 /// A loop device on a file, as long as the test lasts.
 struct Device(String);

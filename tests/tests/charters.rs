@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::blueprint::ExistingMachine;
-use castrum_blueprints::charter::{MemberChange, Pending};
-use castrum_blueprints::manifest::MemberOrder;
-use castrum_blueprints::names::{ComponentName, Role, Timestamp};
-use castrum_blueprints::plan::{Action, Area, OtherMasters, Progress, forecast, masters_to_pin, prove};
-use castrum_blueprints::resource::ResourceSpec;
-use castrum_blueprints::stack::Stack;
-use castrum_blueprints::status::Phase;
+use castrum_config::stack::Stack;
+use castrum_model::charter::{MemberChange, Pending};
+use castrum_model::manifest::MemberOrder;
+use castrum_model::names::{ComponentName, Role, Timestamp};
+use castrum_model::resource::{ExistingMachine, ResourceSpec};
+use castrum_model::status::Phase;
+use castrum_planner::plan::{Action, Area, OtherMasters, Progress, forecast, masters_to_pin, prove};
 use castrum_tests::cluster::{Cluster, small, with_masters};
 use castrum_tests::sketch::{Sketch, machine, name};
 use serde_json::json;
@@ -130,7 +129,7 @@ fn a_change_is_asked_of_one_member_at_a_time_and_of_another_when_that_is_gone() 
     grown.blueprint.groups.get_mut("masters").expect("a group").count = 5;
     let whole = sketch.desired.clone();
     let desired = grown.desired().with_founders(whole.founders.clone());
-    sketch.desired = castrum_blueprints::desired::Desired { charters: whole.charters.clone(), ..desired };
+    sketch.desired = castrum_planner::desired::Desired { charters: whole.charters.clone(), ..desired };
     let asks = |sketch: &Sketch| -> BTreeMap<String, Action> {
         let steps = sketch.plan().steps.into_iter();
         steps.filter(|step| step.id.starts_with("members of")).map(|step| (step.id, step.action)).collect()
@@ -225,7 +224,7 @@ fn masters_of_whom_nothing_is_written_down_stay() {
 fn who_has_no_majority_lets_nobody_in() {
     let whole = Sketch::whole(&small(1));
     let pinned = ["masters-1", "masters-2", "masters-3"].map(name).into();
-    let declaring = |change: &dyn Fn(&mut castrum_blueprints::blueprint::Blueprint)| {
+    let declaring = |change: &dyn Fn(&mut castrum_config::blueprint::Blueprint)| {
         let mut cluster = small(1);
         change(&mut cluster.blueprint);
         let mut desired = cluster.desired();
@@ -281,7 +280,7 @@ fn a_machine_that_was_lent_is_no_master_of_another_name() {
 /// Those that go are not missed when they are gone.
 #[test]
 fn the_way_to_masters_of_other_names_is_proven() {
-    let stack = Stack::read(&castrum_blueprints::stacks::files("swarm").expect("a stack")).expect("valid");
+    let stack = Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("valid");
     let cluster = |masters| Cluster::new(stack.clone()).group(masters, Role::Master, 3);
     let whole = Sketch::whole(&cluster("masters"));
     let mut other = cluster("heads");
@@ -297,7 +296,7 @@ fn the_way_to_masters_of_other_names_is_proven() {
 /// What the stack asks a member for, on a cluster of three of which one was lost.
 #[test]
 fn the_scripts_of_the_stack_are_rendered_for_the_member_that_is_asked() {
-    let stack = Stack::read(&castrum_blueprints::stacks::files("swarm").expect("a stack")).expect("valid");
+    let stack = Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("valid");
     let cluster = Cluster::new(stack).group("masters", Role::Master, 3);
     let mut sketch = Sketch::whole(&cluster);
     let address = sketch.desired.charters[&component("etcd")].seats[&name("masters-3")].address;

@@ -1,7 +1,7 @@
 //! A unit in a crash loop fails the run early, unless waiting may still help.
 
-use castrum_blueprints::plan::Progress;
-use castrum_blueprints::status::Phase;
+use castrum_model::status::Phase;
+use castrum_planner::plan::Progress;
 use castrum_tests::cluster::small;
 use castrum_tests::sketch::{Sketch, name};
 

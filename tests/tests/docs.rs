@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use castrum::view::get_view::Subject;
+use castrum::view::wait_gate::Gate;
+
 use crate::written::{
     backticked, commands, doubled, is_path, links, named_tests, root, rows, shell_words, table_numbers,
     tests_in,
 };
-use castrum::view::get_view::Subject;
-use castrum::view::wait_gate::Gate;
 
 const DOCUMENTS: [&str; 7] = [
     "README.md",
@@ -66,7 +67,7 @@ fn every_command_is_in_the_readme() {
 
 #[test]
 fn exit_codes_are_the_constants() {
-    let source = read("installer/src/cli/fault.rs");
+    let source = read("installer/cli/src/cli/fault.rs");
     let constant = |line: &str| line.split_once(": u8 = ")?.1.trim_end_matches(';').parse().ok();
     let constants: BTreeSet<u16> = source.lines().filter_map(constant).collect();
     let readme = read("README.md");

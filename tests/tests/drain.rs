@@ -1,9 +1,9 @@
 //! Agents are drained before that which their workload runs in is restarted, by themselves, and take workload again when all of
 //! it is healthy.
 
-use castrum_blueprints::availability::{Availability, PinnedAvailability};
-use castrum_blueprints::names::Timestamp;
-use castrum_blueprints::plan::{Area, Progress};
+use castrum_model::availability::{Availability, PinnedAvailability};
+use castrum_model::names::Timestamp;
+use castrum_planner::plan::{Area, Progress};
 use castrum_provider_sim::{Component, Happened, Range, Settings};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::rig::{Rig, on_sim};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use castrum_blueprints::event::What;
-use castrum_blueprints::names::{ComponentName, NodeName, ResourceKind, ResourcePath};
-use castrum_blueprints::plan::{Area, Progress};
+use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath};
+use castrum_planner::event::What;
+use castrum_planner::plan::{Area, Progress};
 use castrum_provider::{Power as _, PowerState};
 use castrum_provider_sim::{Component, Faults, Limit, Range, Settings};
 use castrum_tests::cluster::{site, small};
@@ -24,7 +24,7 @@ fn machine(name: &str) -> ResourcePath {
     ResourcePath { site: site(), kind: ResourceKind::Machine, name: name.to_owned() }
 }
 
-fn debtors(outcome: &castrum::engine::Outcome) -> BTreeSet<String> {
+fn debtors(outcome: &castrum_engine::engine::Outcome) -> BTreeSet<String> {
     outcome.plan.debt.iter().map(|debt| debt.subject.clone()).collect()
 }
 
@@ -175,7 +175,7 @@ fn nobody_is_silent_who_spoke_while_a_place_could_not_be_seen() {
             let cluster = small(1).limits(|limits| limits.silence_seconds = 5);
             let rig = Rig::new(cluster, Settings { seed, faults, ..Settings::default() });
             let (outcome, heard) = rig.apply().await.expect("rendered");
-            let silent = |event: &castrum_blueprints::event::Event| match &event.what {
+            let silent = |event: &castrum_planner::event::Event| match &event.what {
                 What::SetAside { debt } => debt.area == Area::Boot,
                 _ => false,
             };

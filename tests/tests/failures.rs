@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castrum_blueprints::change::makeups;
-use castrum_blueprints::desired::Desired;
-use castrum_blueprints::lock::{LockedComponent, LockedPackage};
-use castrum_blueprints::names::{ComponentName, Digest, Role, Timestamp};
-use castrum_blueprints::observed::Observed;
-use castrum_blueprints::plan::{Action, Area, Gate, Progress, forecast, prove};
+use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
+use castrum_planner::change::makeups;
+use castrum_planner::desired::Desired;
+use castrum_planner::lock::{LockedComponent, LockedPackage};
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::{Action, Area, Gate, Progress, forecast, prove};
 use castrum_provider::Provider as _;
 use castrum_provider_sim::{Component, Settings};
 use castrum_tests::cluster::{Cluster, blob, small};

@@ -1,10 +1,10 @@
 //! Groups of few nodes: the last one that serves is changed once another of them serves, which may have to be made first.
 
-use castrum_blueprints::blueprint::Limits;
-use castrum_blueprints::names::{Digest, ResourceKind, Role};
-use castrum_blueprints::plan::{Plan, Progress, forecast, prove};
-use castrum_blueprints::resource::Blind;
-use castrum_blueprints::status::Phase;
+use castrum_config::blueprint::Limits;
+use castrum_model::names::{Digest, ResourceKind, Role};
+use castrum_model::resource::Blind;
+use castrum_model::status::Phase;
+use castrum_planner::plan::{Plan, Progress, forecast, prove};
 use castrum_tests::cluster::{Cluster, site};
 use castrum_tests::sketch::{Sketch, machine, name};
 use serde_json::json;

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use castrum_blueprints::change::Holdings;
-use castrum_blueprints::names::{ComponentName, NodeName, Role, Timestamp};
-use castrum_blueprints::observed::{Failed, Observed};
-use castrum_blueprints::plan::{Action, Plan, Planner, Progress, forecast, plan};
-use castrum_blueprints::resource::PowerState;
-use castrum_blueprints::stack::Stack;
-use castrum_blueprints::stacks;
-use castrum_blueprints::status::Phase;
+use castrum_config::stack::Stack;
+use castrum_config::stacks;
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_model::resource::PowerState;
+use castrum_model::status::Phase;
+use castrum_planner::change::Holdings;
+use castrum_planner::observed::{Failed, Observed};
+use castrum_planner::plan::{Action, Plan, Planner, Progress, forecast, plan};
 use castrum_provider_sim::Settings;
 use castrum_tests::camp;
 use castrum_tests::cluster::{Cluster, small};
@@ -194,7 +194,7 @@ fn harmed(mut sketch: Sketch, harms: Vec<Harm>) -> Sketch {
                 let seen = sketch.observed.nodes.get_mut(&at(n));
                 if let Some(published) = seen.and_then(|seen| seen.published.as_mut()) {
                     published.generation += 3;
-                    published.content = castrum_blueprints::names::Digest::of(b"another installer's");
+                    published.content = castrum_model::names::Digest::of(b"another installer's");
                 }
             }
             Harm::Failed(n, hopeless) => {

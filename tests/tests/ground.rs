@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use castrum_blueprints::names::{ResourceKind, ResourcePath};
-use castrum_blueprints::plan::{Action, Progress};
-use castrum_blueprints::resource::ResourceSpec;
+use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_model::resource::ResourceSpec;
+use castrum_planner::plan::{Action, Progress};
 use castrum_provider_sim::{Faults, Settings};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::rig::{Rig, on_sim};
@@ -133,13 +133,13 @@ fn a_site_with_subnets_and_without_zones_is_refused() {
     let mut cluster = cloud(1);
     let site = cluster.blueprint.sites.values_mut().next().expect("a site");
     site.settings.remove("zones");
-    let abilities = castrum_blueprints::resource::Abilities {
+    let abilities = castrum_model::resource::Abilities {
         kinds: ResourceKind::ALL.to_vec(),
-        ..castrum_blueprints::resource::Abilities::default()
+        ..castrum_model::resource::Abilities::default()
     };
     let abilities = [(castrum_tests::cluster::site(), abilities)].into();
     let (blueprint, stack, lock) = (&cluster.blueprint, &cluster.stack, &cluster.lock);
-    let refused = castrum_blueprints::desired::resolve(blueprint, stack, lock, &abilities);
+    let refused = castrum_planner::desired::resolve(blueprint, stack, lock, &abilities);
     let message = refused.expect_err("there is no zone").to_string();
     assert!(message.contains("sites.here.settings.zones"), "{message}");
 }

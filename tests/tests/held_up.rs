@@ -6,11 +6,11 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use castrum::engine::Outcome;
-use castrum_blueprints::charter::Charter;
-use castrum_blueprints::names::ResourceKind;
-use castrum_blueprints::plan::{Action, Debt, Progress};
-use castrum_blueprints::resource::Blind;
+use castrum_engine::engine::Outcome;
+use castrum_model::charter::Charter;
+use castrum_model::names::ResourceKind;
+use castrum_model::resource::Blind;
+use castrum_planner::plan::{Action, Debt, Progress};
 use castrum_provider::Provider as _;
 use castrum_provider_sim::{Happened, Settings, World};
 use castrum_tests::cluster::{Cluster, site, small, with_masters};
@@ -225,6 +225,6 @@ fn what_a_place_does_not_show_is_neither_made_anew_nor_waited_for_nor_taken_from
     let plan = sketch.plan();
     let removed = plan.steps.iter().find(|step| matches!(step.action, Action::Remove { .. }));
     assert!(removed.is_none(), "{removed:#?}");
-    let said = |debt: &castrum_blueprints::plan::Debt| debt.reason.contains("a machine may still use it");
+    let said = |debt: &castrum_planner::plan::Debt| debt.reason.contains("a machine may still use it");
     assert!(plan.debt.iter().any(said), "{:#?}", plan.debt);
 }

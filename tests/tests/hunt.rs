@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use castrum_blueprints::planted::{Bug, with};
+use castrum_model::planted::{Bug, with};
 use castrum_tests::hunt::{Script, Tally, live};
 use castrum_tests::tell;
 

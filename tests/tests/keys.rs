@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::keys::{Keys, NodeKeys, Stage};
-use castrum_blueprints::names::{Role, Timestamp};
-use castrum_blueprints::plan::{Gate as WaitsFor, Progress};
-use castrum_blueprints::status::Phase;
+use castrum_model::keys::{Keys, NodeKeys, Stage};
+use castrum_model::names::{Role, Timestamp};
+use castrum_model::status::Phase;
+use castrum_planner::plan::{Gate as WaitsFor, Progress};
 use castrum_provider_sim::{Faults, Happened, Happening, Settings};
 use castrum_tests::camp::reading;
 use castrum_tests::cluster::Cluster;
@@ -271,13 +271,13 @@ fn who_waits_for_its_turn_to_get_other_keys_is_no_debt_and_who_does_not_take_the
     for seen in sketch.observed.nodes.values_mut() {
         seen.published_at = Some(Timestamp(0));
     }
-    let waits = |plan: &castrum_blueprints::plan::Plan| {
+    let waits = |plan: &castrum_planner::plan::Plan| {
         plan.blocked.iter().filter(|wait| wait.subject.starts_with("keys of ")).count()
     };
     let plan = sketch.plan();
     assert_eq!((plan.debt.len(), waits(&plan)), (0, 0), "{plan:#?}");
     let last =
-        castrum_blueprints::plan::foresee(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
+        castrum_planner::plan::foresee(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
     let mut sketch = Sketch { desired: last.desired, observed: last.observed, ..sketch };
     sketch.says("agents-1", |status| status.credentials = None);
     for seen in sketch.observed.nodes.values_mut() {

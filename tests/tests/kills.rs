@@ -4,23 +4,23 @@
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
-use castrum_blueprints::event::{Event, What};
-use castrum_blueprints::plan::Progress;
+use castrum_planner::event::{Event, What};
+use castrum_planner::plan::Progress;
 use castrum_provider_sim::{Faults, Settings};
 use castrum_tests::cluster::small;
 use castrum_tests::rig::{Rig, on_sim};
 use castrum_tests::verdict::{assert_nothing_twice, assert_whole};
 use proptest::prelude::*;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Counts the events that lie at the boundary of a step.
 #[derive(Clone, Default)]
 struct Boundaries(Arc<AtomicUsize>);
 
-impl castrum::events::Listener for Boundaries {
+impl castrum_engine::events::Listener for Boundaries {
     fn hear(&mut self, event: &Event) {
         if matches!(event.what, What::StepStarted { .. } | What::StepDone { .. } | What::StepFailed { .. }) {
             self.0.fetch_add(1, Ordering::Relaxed);

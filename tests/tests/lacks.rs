@@ -1,9 +1,10 @@
 //! What machines lack: who is set aside for it, and whom that holds up.
 
-use castrum_blueprints::names::{Digest, Role, Timestamp};
-use castrum_blueprints::plan::{Action, Area, Gate, Progress};
-use castrum_blueprints::preflight::{Lack, Report, Severity, Subject};
-use castrum_blueprints::status::Phase;
+use castrum_model::diagnostic::Severity;
+use castrum_model::names::{Digest, Role, Timestamp};
+use castrum_model::preflight::{Lack, Report, Subject};
+use castrum_model::status::Phase;
+use castrum_planner::plan::{Action, Area, Gate, Progress};
 use castrum_tests::cluster::small;
 use castrum_tests::sketch::{Sketch, name};
 

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::availability::Leave;
-use castrum_blueprints::blueprint::ExistingMachine;
-use castrum_blueprints::desired::declared_nodes;
-use castrum_blueprints::lock::Lock;
-use castrum_blueprints::names::{NodeName, Role};
-use castrum_blueprints::observed::{Failed, Observed, Parting};
-use castrum_blueprints::plan::{Area, Gate, Progress, forecast, masters_to_pin, prove};
-use castrum_blueprints::status::Phase;
+use castrum_model::availability::Leave;
+use castrum_model::names::{NodeName, Role};
+use castrum_model::resource::ExistingMachine;
+use castrum_model::status::Phase;
+use castrum_planner::desired::declared_nodes;
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::{Failed, Observed, Parting};
+use castrum_planner::plan::{Area, Gate, Progress, forecast, masters_to_pin, prove};
 use castrum_provider_sim::{Component, Faults, Happened, Range, Settings};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::rig::{Rig, on_sim};
@@ -78,7 +78,7 @@ fn workload_that_does_not_end_in_time_keeps_no_node_for_ever() {
     let plan = sketch.plan();
     let debt = plan.debt.iter().find(|debt| debt.subject == "agents-2").expect("nobody can be told for ever");
     assert_eq!(debt.area, Area::Platform, "{plan:#?}");
-    let is_its = |step: &castrum_blueprints::plan::Step| step.id == "remove here/machine/agents-2";
+    let is_its = |step: &castrum_planner::plan::Step| step.id == "remove here/machine/agents-2";
     assert!(!plan.steps.iter().any(is_its), "who could not be let go of keeps its machine");
 }
 

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::task::{Context, Poll};
 
-use castrum_blueprints::charter::{MemberChange, Since};
-use castrum_blueprints::event::What;
-use castrum_blueprints::names::{ComponentName, NodeName, Role};
-use castrum_blueprints::plan::{Area, Progress};
+use castrum_model::charter::{MemberChange, Since};
+use castrum_model::names::{ComponentName, NodeName, Role};
+use castrum_planner::event::What;
+use castrum_planner::plan::{Area, Progress};
 use castrum_provider::Provider as _;
 use castrum_provider_sim::{Faults, Happened, Happening, Latencies, Range, Settings, Trouble};
 use castrum_tests::cluster::{Cluster, small, with_masters};

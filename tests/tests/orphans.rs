@@ -5,17 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use castrum_blueprints::lock::Lock;
-use castrum_blueprints::names::{NodeName, ResourcePath};
-use castrum_blueprints::plan::{Progress, plan_destroy};
+use castrum_model::names::{NodeName, ResourcePath};
+use castrum_planner::lock::Lock;
+use castrum_planner::plan::{Progress, plan_destroy};
 use castrum_provider_sim::{Audit, Faults, Settings};
-use castrum_tests::clouds;
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::gate::{Gate, Moment, Touch};
-use castrum_tests::makespan;
 use castrum_tests::rig::{Rig, on_sim};
 use castrum_tests::sketch::{Sketch, machine};
 use castrum_tests::verdict::{assert_nothing_twice, assert_whole};
+use castrum_tests::{clouds, makespan};
 
 /// One command on one world.
 #[derive(Clone)]
@@ -62,7 +61,7 @@ impl Scenario {
             return outcome.map(|outcome| assert_eq!(outcome.progress, Some(Progress::Converged))).is_some();
         }
         let outcome = gate.until_dead(engine.converge(rig.desired())).await;
-        let ended = |outcome: Result<castrum::engine::Outcome, _>| {
+        let ended = |outcome: Result<castrum_engine::engine::Outcome, _>| {
             let outcome = outcome.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         };

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use castrum_blueprints::names::{Role, Timestamp};
-use castrum_blueprints::observed::{Failed, Parting};
-use castrum_blueprints::plan::{Action, Area, Progress, masters_to_pin, plan};
-use castrum_blueprints::resource::{Blind, PowerState};
-use castrum_blueprints::status::Phase;
+use castrum_model::names::{Role, Timestamp};
+use castrum_model::resource::{Blind, PowerState};
+use castrum_model::status::Phase;
+use castrum_planner::observed::{Failed, Parting};
+use castrum_planner::plan::{Action, Area, Progress, masters_to_pin, plan};
 use castrum_tests::cluster::{site, small};
 use castrum_tests::sketch::{Sketch, machine, name};
 use serde_json::json;
@@ -153,12 +153,11 @@ fn a_batch_that_does_not_become_healthy_stops_the_rest_for_good() {
     for node in ["agents-1", "agents-2", "agents-3"] {
         sketch.says(node, |status| {
             let gauge = status.components.get_mut("gauge").expect("carried");
-            gauge.applied = castrum_blueprints::names::Digest::of(b"another");
-            status.content = Some(castrum_blueprints::names::Digest::of(b"another"));
+            gauge.applied = castrum_model::names::Digest::of(b"another");
+            status.content = Some(castrum_model::names::Digest::of(b"another"));
         });
         let seen = sketch.observed.nodes.get_mut(&name(node)).expect("known");
-        seen.published.as_mut().expect("published").content =
-            castrum_blueprints::names::Digest::of(b"another");
+        seen.published.as_mut().expect("published").content = castrum_model::names::Digest::of(b"another");
     }
     assert_eq!(sketch.steps(), ["publish agents-1@4", "publish agents-2@4"]);
     sketch.phase("agents-4", "gauge", Phase::Failing);
@@ -220,7 +219,7 @@ fn a_master_is_not_added_to_a_quorum_store_that_runs() {
     more.blueprint.groups.get_mut("masters").expect("a group").count = 5;
     sketch.desired = more.desired().with_founders(sketch.desired.founders.clone());
     let plan = sketch.plan();
-    let touched = |step: &castrum_blueprints::plan::Step| {
+    let touched = |step: &castrum_planner::plan::Step| {
         step.action.node().is_some_and(|node| node.as_str().starts_with("masters-"))
     };
     assert!(!plan.steps.iter().any(touched), "{:?}", sketch.steps());
@@ -267,7 +266,7 @@ fn a_cluster_keeps_the_masters_that_it_was_made_with_whoever_is_heard() {
     let pinned = masters_to_pin(&none, &sketch.desired, &sketch.observed).expect("the first time");
     assert_eq!(pinned, ["masters-1", "masters-2", "masters-3"].map(name).into());
     assert_eq!(masters_to_pin(&pinned, &sketch.desired, &sketch.observed), Ok(pinned.clone()));
-    let changed = |change: &dyn Fn(&mut castrum_blueprints::blueprint::Blueprint)| {
+    let changed = |change: &dyn Fn(&mut castrum_config::blueprint::Blueprint)| {
         let mut cluster = small(1);
         change(&mut cluster.blueprint);
         cluster.desired()
@@ -351,9 +350,8 @@ fn waiting_turns_into_debt_when_its_time_is_over_and_not_before() {
         plan(&sketch.desired, &sketch.observed, Timestamp(now)).expect("rendered")
     };
     // Silence.
-    let debts = |plan: &castrum_blueprints::plan::Plan| {
-        plan.debt.iter().map(|d| d.subject.clone()).collect::<Vec<_>>()
-    };
+    let debts =
+        |plan: &castrum_planner::plan::Plan| plan.debt.iter().map(|d| d.subject.clone()).collect::<Vec<_>>();
     for node in sketch.nodes() {
         let heard = sketch.observed.nodes.get_mut(&node).and_then(|seen| seen.heard.as_mut()).expect("heard");
         heard.at = if node.as_str() == "agents-1" { sketch.now } else { sketch.now.plus(3_600_000) };
@@ -381,7 +379,7 @@ fn waiting_turns_into_debt_when_its_time_is_over_and_not_before() {
 fn a_component_that_falls_back_again_and_again_gains_no_time() {
     let mut sketch = Sketch::whole(&small(1));
     let mut now = sketch.now;
-    let gauge: castrum_blueprints::names::ComponentName = "gauge".parse().expect("a name");
+    let gauge: castrum_model::names::ComponentName = "gauge".parse().expect("a name");
     for turn in 0..40_u64 {
         now = now.plus(10_000);
         let heard = sketch.observed.nodes[&name("agents-1")].heard.as_ref().expect("heard");
@@ -446,7 +444,7 @@ fn a_node_is_not_done_before_it_has_taken_up_what_was_published() {
     published.generation += 1;
     let held = Arc::clone(&seen.heard.as_ref().expect("heard").status);
     assert_eq!(held.content.as_ref(), Some(&published.content));
-    published.content = castrum_blueprints::names::Digest::of(b"another");
+    published.content = castrum_model::names::Digest::of(b"another");
     let plan = sketch.plan();
     assert_ne!(plan.progress(), Progress::Converged);
     assert!(sketch.waits("node agents-1").starts_with("its agent to take up generation"));

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::change::{Change, Class, Undo};
-use castrum_blueprints::names::{ComponentName, NodeName, Role, Timestamp};
-use castrum_blueprints::plan::{Action, Forecast, Plan, Proof, Rule, forecast, prove};
-use castrum_blueprints::resource::PowerState;
-use castrum_blueprints::status::Phase;
+use castrum_config::stack::{Class, Undo};
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_model::resource::PowerState;
+use castrum_model::status::Phase;
+use castrum_planner::change::Change;
+use castrum_planner::plan::{Action, Forecast, Plan, Proof, Rule, forecast, prove};
 use castrum_tests::cluster::Cluster;
 use castrum_tests::sketch::{Sketch, machine, name};
 use proptest::prelude::*;
@@ -356,7 +357,7 @@ type Found = BTreeSet<(Rule, String)>;
 impl Plain {
     fn of(sketch: &Sketch) -> Self {
         let silence = u64::from(sketch.desired.limits.silence_seconds) * 1000;
-        let node = |(name, node): (&NodeName, &castrum_blueprints::desired::DesiredNode)| {
+        let node = |(name, node): (&NodeName, &castrum_planner::desired::DesiredNode)| {
             let machine = sketch.observed.resources.get(&node.machine).and_then(|seen| seen.machine.as_ref());
             let runs =
                 machine.is_none_or(|machine| matches!(machine.power, PowerState::On | PowerState::Unknown));
@@ -399,7 +400,7 @@ fn hand(sketch: &Sketch, world: &Plain, round: &Plan) -> Vec<(NodeName, BTreeSet
     });
     let hand = publishes.map(|manifest| {
         let held = &world.nodes[&manifest.node];
-        let differs = |c: &&castrum_blueprints::manifest::ComponentManifest| {
+        let differs = |c: &&castrum_model::manifest::ComponentManifest| {
             held.get(&c.name).is_some_and(|(applied, _)| *applied != c.digest.to_string())
         };
         let components = manifest.components.iter().map(AsRef::as_ref);

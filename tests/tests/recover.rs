@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::names::{Digest, NodeName, Role};
-use castrum_blueprints::plan::{Plan, Progress, forecast_recover, plan_recover};
-use castrum_blueprints::recover::{
+use castrum_model::names::{Digest, NodeName, Role};
+use castrum_model::resource::{Blind, PowerState};
+use castrum_model::status::Phase;
+use castrum_planner::plan::{Plan, Progress, forecast_recover, plan_recover};
+use castrum_planner::recover::{
     Answer, Asked, Confidence, Finding, Strangers, Word, is_refused, judge, strangers,
 };
-use castrum_blueprints::resource::{Blind, PowerState};
-use castrum_blueprints::status::Phase;
 use castrum_tests::cluster::{site, small};
 use castrum_tests::sketch::{Sketch, machine, name};
 

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::backup::{engine_version, lost_members};
-use castrum_blueprints::lock::{LockedPackage, LockedRestore};
-use castrum_blueprints::names::{ComponentName, Digest, NodeName};
-use castrum_blueprints::plan::{Progress, forecast, prove};
-use castrum_blueprints::status::Phase;
+use castrum_model::names::{ComponentName, Digest, NodeName};
+use castrum_model::status::Phase;
+use castrum_planner::backup::{engine_version, lost_members};
+use castrum_planner::lock::{LockedPackage, LockedRestore};
+use castrum_planner::plan::{Progress, forecast, prove};
 use castrum_provider::{Power as _, PowerState, Provider as _};
 use castrum_provider_sim::{Component, Happened, Happening, Joining, Settings};
 use castrum_tests::cluster::{blob, small};
@@ -82,8 +82,7 @@ fn nobody_leaves_what_there_is_before_its_successor_was_laid_down() {
     assert_eq!(foreseen.progress, Progress::Converged);
     let proof = prove(&sketch.desired, &sketch.observed, (&foreseen, &[]), sketch.now);
     assert!(proof.holds(), "{:#?}", proof.breaches);
-    let said =
-        |notice: &castrum_blueprints::plan::Notice| notice.text.contains("pool is founded from a backup");
+    let said = |notice: &castrum_planner::plan::Notice| notice.text.contains("pool is founded from a backup");
     assert!(proof.notices.iter().any(said), "{:#?}", proof.notices);
 }
 

@@ -3,17 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::change::{Property, Remade, machines, replace_others};
-use castrum_blueprints::lock::Lock;
-use castrum_blueprints::names::{
+use castrum_model::names::{
     Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
 };
-use castrum_blueprints::observed::Observed;
-use castrum_blueprints::plan::{
+use castrum_model::resource::{Abilities, Blind, PowerState, Property};
+use castrum_model::status::Phase;
+use castrum_planner::change::{Remade, machines, replace_others};
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::{
     Action, Area, Gate, OtherMasters, Progress, Rule, Step, forecast, masters_to_pin, prove,
 };
-use castrum_blueprints::resource::{Abilities, Blind, PowerState};
-use castrum_blueprints::status::Phase;
 use castrum_provider_sim::{Component, Faults, Happened, Range, Settings, Sim};
 use castrum_tests::cluster::{Cluster, SITE, small};
 use castrum_tests::rig::{Rig, on_sim};

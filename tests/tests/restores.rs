@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_blueprints::backup::{
+use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, Timestamp};
+use castrum_model::resource::Blind;
+use castrum_model::status::NodeStatus;
+use castrum_planner::backup::{
     Backup, Content, RestoreRefusal, all_are_lost, given_up, lost_members, may_restore,
 };
-use castrum_blueprints::lock::{Lock, LockedPackage, LockedRestore};
-use castrum_blueprints::names::{ClusterId, ComponentName, Digest, NodeName, Timestamp};
-use castrum_blueprints::plan::{Action, Area, Progress, forecast, prove};
-use castrum_blueprints::resource::Blind;
-use castrum_blueprints::status::NodeStatus;
+use castrum_planner::lock::{Lock, LockedPackage, LockedRestore};
+use castrum_planner::plan::{Action, Area, Progress, forecast, prove};
 use castrum_provider::{Power as _, PowerState, Provider as _};
 use castrum_provider_sim::{Happened, Joining, Settings};
 use castrum_tests::cluster::{blob, site, small};

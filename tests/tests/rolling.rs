@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use castrum_blueprints::names::{ComponentName, Role, Timestamp};
-use castrum_blueprints::plan::{Action, Area, Gate, Plan, Progress, forecast};
-use castrum_blueprints::status::{CheckResult, Phase, Verdict};
+use castrum_model::names::{ComponentName, Role, Timestamp};
+use castrum_model::status::{CheckResult, Phase, Verdict};
+use castrum_planner::plan::{Action, Area, Gate, Plan, Progress, forecast};
 use castrum_provider_sim::{Component, Happened, Settings};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::rig::{Rig, on_sim};
@@ -127,7 +127,7 @@ fn take_up(sketch: &mut Sketch, node: &str, at: Timestamp) {
         known.checks.values_mut().for_each(|result| result.at = at);
     }
     let generation = manifest.generation;
-    let published = castrum_blueprints::wire::Published { generation, content };
+    let published = castrum_model::wire::Published { generation, content };
     sketch.observed.published(&name(node), published, at);
     assert!(sketch.observed.hear(status, 0, at));
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use castrum_blueprints::stacks;
+use castrum_config::stacks;
 
 /// A script of the stack that has no holes, with what the node has of the swarm in the folder `swarm`.
 fn script(path: &str) -> String {

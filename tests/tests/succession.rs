@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use castrum::engine::Outcome;
-use castrum_blueprints::manifest::Blob;
-use castrum_blueprints::names::{Digest, NodeName, Timestamp};
-use castrum_blueprints::plan::{Action, Gate, Progress};
+use castrum_engine::engine::Outcome;
+use castrum_model::manifest::Blob;
+use castrum_model::names::{Digest, NodeName, Timestamp};
+use castrum_planner::plan::{Action, Gate, Progress};
 use castrum_provider_sim::{Faults, Happened, Settings};
 use castrum_tests::cluster::small;
 use castrum_tests::rig::{Rig, on_sim};

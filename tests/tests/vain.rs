@@ -1,10 +1,10 @@
 //! Waits that come to an end: what can still come in a run is awaited, and nothing else is.
 
-use castrum_blueprints::event::What;
-use castrum_blueprints::names::{ResourceKind, ResourcePath, Timestamp};
-use castrum_blueprints::observed::Failed;
-use castrum_blueprints::plan::{Area, Progress};
-use castrum_blueprints::planted::{Bug, with};
+use castrum_model::names::{ResourceKind, ResourcePath, Timestamp};
+use castrum_model::planted::{Bug, with};
+use castrum_planner::event::What;
+use castrum_planner::observed::Failed;
+use castrum_planner::plan::{Area, Progress};
 use castrum_provider_sim::{Faults, Settings};
 use castrum_tests::cluster::{site, small, with_masters};
 use castrum_tests::rig::{Rig, on_sim};

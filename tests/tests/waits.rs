@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 use castrum::view::get_view::Subject;
 use castrum::view::wait_gate::Gate as Awaited;
-use castrum_blueprints::availability::{Leave, Left};
-use castrum_blueprints::manifest::Blob;
-use castrum_blueprints::names::{Digest, NodeName, Role, Timestamp};
-use castrum_blueprints::observed::{Failed, Observed};
-use castrum_blueprints::plan::{Blocked, Gate, Outlook, Progress, Waiting};
-use castrum_blueprints::resource::{Blind, PowerState};
-use castrum_blueprints::status::{CheckResult, NodeStatus, Phase, Verdict};
-use castrum_blueprints::wire::Published;
+use castrum_model::availability::{Leave, Left};
+use castrum_model::manifest::Blob;
+use castrum_model::names::{Digest, NodeName, Role, Timestamp};
+use castrum_model::resource::{Blind, PowerState};
+use castrum_model::status::{CheckResult, NodeStatus, Phase, Verdict};
+use castrum_model::wire::Published;
+use castrum_planner::observed::{Failed, Observed};
+use castrum_planner::plan::{Blocked, Gate, Outlook, Progress, Waiting};
 use castrum_provider::{Enrollment, Failure, Fleet, News, Publication, Reach};
 use castrum_provider_sim::Settings;
 use castrum_tests::cluster::{blob, site, small};
@@ -29,7 +29,7 @@ fn outlook(sketch: &Sketch, subject: &str) -> (Blocked, Outlook) {
     (blocked, outlook)
 }
 
-fn component(name: &str) -> castrum_blueprints::names::ComponentName {
+fn component(name: &str) -> castrum_model::names::ComponentName {
     name.parse().expect("a name")
 }
 
@@ -129,7 +129,7 @@ fn memberships_manifests_and_agents_have_their_gates() {
     let seen = sketch.observed.nodes.get_mut(&name("agents-1")).expect("known");
     let published = seen.published.as_mut().expect("published");
     published.generation += 1;
-    published.content = castrum_blueprints::names::Digest::of(b"other");
+    published.content = castrum_model::names::Digest::of(b"other");
     let generation = published.generation;
     assert_eq!(sketch.gate("node agents-1"), Some(Gate::Manifest { generation }));
     let seen = sketch.observed.nodes.get_mut(&name("agents-1")).expect("known");

@@ -1,7 +1,7 @@
 //! A public address that stays: an elastic one.
 
 use aws_sdk_ec2::types::{Address, DomainType, ResourceType};
-use castrum_blueprints::names::ResourcePath;
+use castrum_model::names::ResourcePath;
 use castrum_provider::{AddressSpec, Change, Failure, Removed, ResourceSeen, Wanted};
 
 use crate::failure::fault;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{Instance, Volume};
-use castrum_blueprints::names::{Digest, ResourceKind};
+use castrum_model::names::{Digest, ResourceKind};
 use castrum_provider::{Failure, MachineSpec, Wanted};
 
 use crate::address::{self, ADDRESS};
@@ -269,7 +269,7 @@ pub(crate) async fn release(place: &Place, instance: &str, but: &[String]) -> Re
 #[cfg(test)]
 mod tests {
     use aws_sdk_ec2::types::GroupIdentifier;
-    use castrum_blueprints::names::ClusterId;
+    use castrum_model::names::ClusterId;
 
     use super::*;
     use crate::labels::{Label, tags, with_state};

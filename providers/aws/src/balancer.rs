@@ -7,8 +7,8 @@ use aws_sdk_elasticloadbalancingv2::types::{
     Action, ActionTypeEnum, Listener, LoadBalancerAttribute, LoadBalancerSchemeEnum, LoadBalancerStateEnum,
     LoadBalancerTypeEnum, ProtocolEnum, TargetGroup, TargetTypeEnum,
 };
-use castrum_blueprints::blueprint::{Port, Protocol};
-use castrum_blueprints::names::{Digest, ResourceKind, ResourcePath};
+use castrum_model::names::{Digest, ResourceKind, ResourcePath};
+use castrum_model::network::{Port, Protocol};
 use castrum_provider::{Change, Failure, LoadBalancerSpec, Removed, ResourceSeen, Wanted};
 
 use crate::balancers::{Balancer, Balancers, ELB_GONE, TARGETS, elb_tags, list, name};
@@ -321,7 +321,7 @@ pub(crate) async fn remove(place: &Place, path: &ResourcePath) -> Result<Removed
 #[cfg(test)]
 mod tests {
     use aws_sdk_elasticloadbalancingv2::types::LoadBalancer;
-    use castrum_blueprints::names::ClusterId;
+    use castrum_model::names::ClusterId;
 
     use super::*;
     use crate::balancers::Targets;

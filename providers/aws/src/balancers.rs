@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_sdk_elasticloadbalancingv2::types::{
     Listener, LoadBalancer, Tag, TargetDescription, TargetGroup, TargetHealthStateEnum,
 };
-use castrum_blueprints::names::{ClusterId, Digest, ResourcePath};
+use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::Failure;
 use futures_util::future::try_join_all;
 

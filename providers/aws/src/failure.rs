@@ -3,11 +3,10 @@
 
 use std::error::Error;
 
+use FailureClass::{Denied, Exhausted, Invalid, NotReady, Throttled, Transient, Unsupported};
 use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
 use castrum_provider::{Failure, FailureClass};
-
-use FailureClass::{Denied, Exhausted, Invalid, NotReady, Throttled, Transient, Unsupported};
 
 /// A refusal with its code, for those who know what to do about some of them.
 #[derive(Debug)]

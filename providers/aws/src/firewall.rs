@@ -1,7 +1,7 @@
 //! A firewall: a security group, whose rules are compared one by one each time.
 
 use aws_sdk_ec2::types::{ResourceType, SecurityGroup};
-use castrum_blueprints::names::{Digest, ResourceKind, ResourcePath};
+use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use castrum_provider::{Change, Failure, FirewallSpec, Removed, ResourceSeen, Wanted, Zone};
 
 use crate::failure::fault;

@@ -2,7 +2,7 @@
 
 use aws_sdk_ec2::primitives::Blob;
 use aws_sdk_ec2::types::{KeyPairInfo, ResourceType};
-use castrum_blueprints::names::ResourcePath;
+use castrum_model::names::ResourcePath;
 use castrum_provider::{Change, Failure, KeySpec, Removed, ResourceSeen, Wanted};
 
 use crate::failure::fault;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::names::{ClusterId, Digest, ResourcePath};
+use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
 
 /// The digest of the spec that a resource was made from.

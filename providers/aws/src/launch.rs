@@ -8,9 +8,9 @@ use aws_sdk_ec2::types::{
 };
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use castrum_blueprints::boot::USER_DATA_LIMIT;
-use castrum_blueprints::names::Role;
-use castrum_blueprints::resource::MachineSettings;
+use castrum_model::boot::USER_DATA_LIMIT;
+use castrum_model::names::Role;
+use castrum_model::resource::MachineSettings;
 use castrum_provider::{BootData, Failure, MachineSpec, Wanted};
 
 use crate::attach::Things;

@@ -5,7 +5,7 @@ use aws_sdk_ec2::types::{
     PlacementGroup, Reservation, ResourceType, RouteTable, SecurityGroup, Subnet, Tag, TagSpecification,
     Volume, Vpc,
 };
-use castrum_blueprints::names::ResourcePath;
+use castrum_model::names::ResourcePath;
 use castrum_provider::{CLUSTER_LABEL, Failure, RESOURCE_LABEL};
 
 use crate::failure::fault;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_ec2::types::{Instance, InternetGateway, NatGateway, RouteTable, Subnet, Vpc};
-use castrum_blueprints::names::{ResourceKind, ResourcePath, Timestamp};
+use castrum_model::names::{ResourceKind, ResourcePath, Timestamp};
 use castrum_provider::{Blind, Failure, Observation, ResourceSeen, now};
 
 use crate::attach::Around;

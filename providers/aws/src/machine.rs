@@ -2,7 +2,7 @@
 
 use aws_sdk_ec2::primitives::DateTime;
 use aws_sdk_ec2::types::{Instance, InstanceStateName, Volume};
-use castrum_blueprints::names::{ResourcePath, Timestamp};
+use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_provider::{
     Change, Failure, MachineSeen, MachineSpec, PowerState, Removed, ResourceSeen, Wanted,
 };

@@ -1,7 +1,7 @@
 //! The gateway of a subnet, through which others go out: a NAT gateway with an address that stays.
 
 use aws_sdk_ec2::types::{NatGateway, NatGatewayState, ResourceType};
-use castrum_blueprints::names::{ResourceKind, ResourcePath};
+use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{Failure, Wanted};
 
 use crate::address::ADDRESS;

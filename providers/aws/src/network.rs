@@ -4,7 +4,7 @@ use aws_sdk_ec2::types::{
     AttributeBooleanValue, InternetGateway, ResourceType, RouteState, RouteTable, Vpc, VpcAttributeName,
     VpcState,
 };
-use castrum_blueprints::names::{ClusterId, ResourcePath};
+use castrum_model::names::{ClusterId, ResourcePath};
 use castrum_provider::{Change, Failure, NetworkSpec, Removed, ResourceSeen, Wanted};
 
 use crate::failure::{NOT_FOUND, fault};

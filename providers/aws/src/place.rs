@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName};
+use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName};
 use castrum_provider::{Change, Failure, FailureClass, ResourceSeen, Wanted, idempotency_key};
 use tokio::sync::OnceCell;
 use tokio::time::sleep;

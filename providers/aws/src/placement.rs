@@ -1,7 +1,7 @@
 //! A placement group: its machines stand on hardware of their own each. There is room for seven in each zone.
 
 use aws_sdk_ec2::types::{PlacementGroup, PlacementGroupState, PlacementStrategy, ResourceType};
-use castrum_blueprints::names::ResourcePath;
+use castrum_model::names::ResourcePath;
 use castrum_provider::{Change, Failure, PlacementSpec, Removed, ResourceSeen, Wanted};
 
 use crate::failure::fault;

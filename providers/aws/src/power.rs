@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use aws_sdk_ec2::types::InstanceStateName;
-use castrum_blueprints::names::ResourcePath;
+use castrum_model::names::ResourcePath;
 use castrum_provider::{Failure, FailureClass, Power, PowerState};
 
 use crate::failure::fault;

@@ -1,8 +1,8 @@
 //! The verbs of the contract over a site.
 
 use async_trait::async_trait;
-use castrum_blueprints::change::Property;
-use castrum_blueprints::names::{ResourceKind, ResourcePath, Role};
+use castrum_model::names::{ResourceKind, ResourcePath, Role};
+use castrum_model::resource::Property;
 use castrum_provider::{
     Abilities, Change, Ensured, Failure, FailureClass, Hello, Images, MachineSpec, Observation, Power,
     Provider, Removed, ResourceSeen, ResourceSpec, Wanted,

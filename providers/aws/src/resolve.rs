@@ -1,6 +1,6 @@
 //! From names to ids: what was learnt is not asked for twice, and what is not known is looked at.
 
-use castrum_blueprints::names::{ResourceKind, ResourcePath};
+use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::Failure;
 
 use crate::list::Scope;

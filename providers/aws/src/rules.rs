@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{IpPermission, IpRange, Ipv6Range, PrefixListId, UserIdGroupPair};
-use castrum_blueprints::names::Digest;
+use castrum_model::names::Digest;
 use castrum_provider::FirewallSpec;
 
 /// What every rule that is made here is described with, so that one made by hand shows.
@@ -125,7 +125,7 @@ pub(crate) fn permissions(rules: impl Iterator<Item = Rule>) -> Vec<IpPermission
 
 #[cfg(test)]
 mod tests {
-    use castrum_blueprints::blueprint::{Port, Protocol};
+    use castrum_model::network::{Port, Protocol};
     use castrum_provider::{FirewallRule, Zone};
 
     use super::*;

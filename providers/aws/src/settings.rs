@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use castrum_blueprints::names::Role;
+use castrum_model::names::Role;
 use castrum_provider::{Failure, FailureClass};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

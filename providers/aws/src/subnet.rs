@@ -2,7 +2,7 @@
 //! that it may have itself.
 
 use aws_sdk_ec2::types::{AttributeBooleanValue, ResourceType, RouteTable, Subnet, SubnetState};
-use castrum_blueprints::names::{ResourceKind, ResourcePath};
+use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{Change, Exit, Failure, Removed, ResourceSeen, SubnetSpec, Wanted};
 
 use crate::failure::fault;

@@ -1,6 +1,6 @@
 //! Which type of instance a machine becomes: the smallest that has what its size asks for.
 
-use castrum_blueprints::blueprint::Size;
+use castrum_model::resource::Size;
 
 /// A type of instance: its name, its processors and its memory in MiB.
 pub(crate) type InstanceType = (&'static str, u32, u64);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::settings::{SettingProblem, check_prefix};
+use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{Failure, Validation, ValidationRequest};
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! A block volume that outlives the machine it is attached to. Machines attach it; it is detached before it is removed.
 
 use aws_sdk_ec2::types::{ResourceType, Volume, VolumeAttachment, VolumeState, VolumeType};
-use castrum_blueprints::names::ResourcePath;
+use castrum_model::names::ResourcePath;
 use castrum_provider::{Change, Failure, Removed, ResourceSeen, VolumeSpec, Wanted};
 
 use crate::failure::{NOT_FOUND, fault};

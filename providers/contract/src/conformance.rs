@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_blueprints::blueprint::ExistingMachine;
-use castrum_blueprints::names::{ClusterId, NodeName, SiteName};
+use castrum_model::names::{ClusterId, NodeName, SiteName};
+use castrum_model::resource::ExistingMachine;
 use serde::Serialize;
 
 pub use check::Check;

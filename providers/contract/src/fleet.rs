@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use castrum_blueprints::availability::{Leave, Left};
-use castrum_blueprints::blueprint::ExistingMachine;
-use castrum_blueprints::manifest::{Blob, Manifest, Peer};
-use castrum_blueprints::names::{Digest, NodeName, Role, Timestamp};
-use castrum_blueprints::status::NodeStatus;
-use castrum_blueprints::wire::Published;
+use castrum_model::availability::{Leave, Left};
+use castrum_model::manifest::{Blob, Manifest, Peer};
+use castrum_model::names::{Digest, NodeName, Role, Timestamp};
+use castrum_model::resource::ExistingMachine;
+use castrum_model::status::NodeStatus;
+use castrum_model::wire::Published;
 
 use crate::{Failure, FailureClass};
 

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use async_trait::async_trait;
-use castrum_blueprints::names::{ClusterId, ResourcePath, Timestamp};
+use castrum_model::names::{ClusterId, ResourcePath, Timestamp};
 
 pub use connection::{Line, Peer, Told};
 pub use executable::{EXECUTABLE_PREFIX, Executable};
@@ -124,5 +124,5 @@ pub fn now() -> Timestamp {
 /// `generation` grows when a resource is replaced on purpose.
 pub fn idempotency_key(cluster: &ClusterId, path: &ResourcePath, generation: u32) -> String {
     let text = format!("castrum\0{cluster}\0{path}\0{generation}");
-    castrum_blueprints::names::Digest::of(text.as_bytes()).as_str()[..32].to_owned()
+    castrum_model::names::Digest::of(text.as_bytes()).as_str()[..32].to_owned()
 }

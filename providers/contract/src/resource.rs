@@ -1,12 +1,12 @@
 //! What is asked of a provider and what it answers, as plain data.
 //!
-//! The specs of resources are words of the pure core ([`castrum_blueprints::resource`]); they are named here again
+//! The specs of resources are words of the pure core ([`castrum_model::resource`]); they are named here again
 //! because every provider speaks them.
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::names::{ResourcePath, Timestamp};
-pub use castrum_blueprints::resource::{
+use castrum_model::names::{ResourcePath, Timestamp};
+pub use castrum_model::resource::{
     Abilities, AddressSpec, Attachments, Blind, Exit, FirewallRule, FirewallSpec, ImageSpec, KeySpec,
     LoadBalancerSpec, MachineSeen, MachineSpec, NetworkSpec, PlacementSpec, PowerState, ResourceSeen,
     ResourceSpec, SubnetSpec, VolumeSpec, Zone,

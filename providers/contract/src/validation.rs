@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use castrum_blueprints::names::{ClusterId, SiteName};
-use castrum_blueprints::settings::SettingProblem;
+use castrum_model::names::{ClusterId, SiteName};
+use castrum_model::settings::SettingProblem;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncWriteExt as _, BufReader};

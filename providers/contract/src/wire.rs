@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role, SiteName};
-use castrum_blueprints::resource::MachineSettings;
+use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::resource::MachineSettings;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -266,7 +266,7 @@ pub(crate) fn place_of(error: &serde_json::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use castrum_blueprints::change::Property;
+    use castrum_model::resource::Property;
 
     use super::*;
 

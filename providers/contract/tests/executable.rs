@@ -4,8 +4,8 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use castrum_blueprints::names::{ClusterId, ResourceKind, ResourcePath};
-use castrum_blueprints::settings::SettingProblem;
+use castrum_model::names::{ClusterId, ResourceKind, ResourcePath};
+use castrum_model::settings::SettingProblem;
 use castrum_provider::{
     Abilities, About, Deadlines, Ensured, Executable, Failure, FailureClass, Hello, Observation,
     ProcessProvider, Provider, Removed, Validation, ValidationRequest, Wanted,

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::names::{ClusterId, ResourcePath, SiteName};
+use castrum_model::names::{ClusterId, ResourcePath, SiteName};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::error::LocalError;

@@ -26,7 +26,7 @@ pub(crate) enum LocalError {
     #[error("{what}")]
     NotReady { what: String },
     #[error("provider `local` makes no {kind}")]
-    Unsupported { kind: castrum_blueprints::names::ResourceKind },
+    Unsupported { kind: castrum_model::names::ResourceKind },
     #[error("{what}")]
     Exhausted { what: String, hint: String },
     #[error("{what}")]

@@ -6,9 +6,8 @@ use std::process::{Command, Stdio};
 
 use castrum_provider::Failure;
 
-use crate::LocalOptions;
-use crate::cgroup;
 use crate::error::LocalError;
+use crate::{LocalOptions, cgroup};
 
 /// Every node's systemd takes several; at the kernel's default of 128 the 22nd node ends without a word.
 const INOTIFY_INSTANCES: u64 = 8192;

@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use castrum_blueprints::names::{Digest, ResourcePath};
+use castrum_model::names::{Digest, ResourcePath};
 use castrum_provider::{Change, ImageSpec, Removed, Wanted};
 use serde::Serialize;
 

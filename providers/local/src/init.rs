@@ -9,6 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use castrum_provider::Failure;
 use rustix::fs::CWD;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, mount_bind,
@@ -16,8 +17,6 @@ use rustix::mount::{
 };
 use rustix::process::{pivot_root, setsid};
 use rustix::thread::{CapabilitySet, UnshareFlags, remove_capability_from_bounding_set};
-
-use castrum_provider::Failure;
 
 use crate::launch::{INIT_ARGUMENT, NodeSpec, Told};
 use crate::process::Process;

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
-use castrum_blueprints::names::{ClusterId, ResourcePath};
+use castrum_model::names::{ClusterId, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -30,7 +30,7 @@ mod sys;
 
 use std::path::PathBuf;
 
-use castrum_blueprints::settings::{SettingProblem, check_prefix};
+use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{Validation, ValidationRequest};
 pub use init::maybe_run_node_init;
 pub use observe::leftovers;

@@ -5,10 +5,9 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use castrum_blueprints::names::{Digest, ResourceKind, ResourcePath};
+use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use castrum_provider::{Change, MachineSpec, Removed, ResourceSpec, Wanted, now};
 
-use crate::LocalOptions;
 use crate::cgroup::Cgroup;
 use crate::error::LocalError;
 use crate::image::{self, Recipe};
@@ -17,7 +16,7 @@ use crate::network::link_name;
 use crate::process::Process;
 use crate::range::Range;
 use crate::store::{DirLock, MachineMade, Made, Record, Store};
-use crate::{host, ip, power, seed};
+use crate::{LocalOptions, host, ip, power, seed};
 
 /// Container engines keep their data below it; an overlay cannot carry theirs, so it is a real folder.
 const DATA: &str = "/var/lib/castrum";
@@ -276,7 +275,7 @@ fn make_folders(dir: &Path, below: &Path) -> Result<(), LocalError> {
 
 /// The real folders that stand for the machine's further disks, with their places in the node.
 fn disk_folders(dir: &Path, spec: &MachineSpec) -> Result<Vec<(PathBuf, PathBuf)>, LocalError> {
-    let folder = |(number, disk): (usize, &castrum_blueprints::blueprint::Disk)| {
+    let folder = |(number, disk): (usize, &castrum_model::resource::Disk)| {
         let place = PathBuf::from(&disk.mount);
         let plain = place.is_absolute() && place.components().all(|part| part.as_os_str() != "..");
         if !plain {

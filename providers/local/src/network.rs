@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath};
+use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath};
 use castrum_provider::{Change, NetworkSpec, Removed, Wanted};
 
 use crate::error::LocalError;

@@ -5,15 +5,14 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use castrum_blueprints::names::{ClusterId, ResourceKind, ResourcePath};
+use castrum_model::names::{ClusterId, ResourceKind, ResourcePath};
 use castrum_provider::{Blind, MachineSeen, Observation, PowerState, ResourceSeen};
 
-use crate::LocalOptions;
 use crate::cgroup::{self, Cgroup};
 use crate::error::LocalError;
 use crate::ip::{self, Link};
 use crate::store::{Made, Record, Store, cluster_dir};
-use crate::{image, network, power};
+use crate::{LocalOptions, image, network, power};
 
 /// The kinds that exist here.
 pub(crate) const KINDS: [ResourceKind; 3] =
@@ -26,7 +25,7 @@ fn host_identity() -> String {
     if id.is_empty() {
         return format!("host {}", read("/proc/sys/kernel/hostname"));
     }
-    format!("host {}", castrum_blueprints::names::Digest::of(format!("castrum\0{id}").as_bytes()).short())
+    format!("host {}", castrum_model::names::Digest::of(format!("castrum\0{id}").as_bytes()).short())
 }
 
 /// Everything of the site that is seen now.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use castrum_blueprints::change::Property;
-use castrum_blueprints::names::{ClusterId, ResourceKind, ResourcePath, SiteName};
+use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, SiteName};
+use castrum_model::resource::Property;
 use castrum_provider::{
     Abilities, Blind, Ensured, Failure, FailureClass, Observation, Power, PowerState, Provider, Removed,
     ResourceSpec, Wanted,

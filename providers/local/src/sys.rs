@@ -1,8 +1,7 @@
 //! The few system calls that Rust cannot prove harmless, each with the reason why it is.
 
-use std::fs;
-use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
+use std::{fs, io};
 
 use rustix::process::Signal;
 use rustix::thread::UnshareFlags;

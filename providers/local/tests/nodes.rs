@@ -9,9 +9,10 @@ mod world;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::names::{ClusterId, ResourceKind};
+use castrum_model::names::{ClusterId, ResourceKind};
 use castrum_provider::{Change, FailureClass, PowerState, Provider, Removed};
 use castrum_provider_local::{leftovers, maybe_run_node_init};
+
 use world::{Test, World, fresh_cluster, path, wanted_machine};
 
 const TESTS: [(&str, fn()); 9] = [

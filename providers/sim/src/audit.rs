@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use castrum_blueprints::availability::{Availability, Leave};
-use castrum_blueprints::charter::MemberChange;
-use castrum_blueprints::keys::Credentials;
-use castrum_blueprints::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
+use castrum_model::availability::{Availability, Leave};
+use castrum_model::charter::MemberChange;
+use castrum_model::keys::Credentials;
+use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
 
 use crate::trouble::Trouble;
 

@@ -1,6 +1,6 @@
 //! The API limit of a place: a token bucket, as clouds have it.
 
-use castrum_blueprints::names::Timestamp;
+use castrum_model::names::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// How many calls a place takes.

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_blueprints::names::Timestamp;
+use castrum_model::names::Timestamp;
 use castrum_provider::Clock;
 use tokio::time::Instant;
 

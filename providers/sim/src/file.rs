@@ -4,14 +4,13 @@
 //! started anew; what nodes hold and what exists is kept, and time goes on from where it stood.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use castrum_blueprints::manifest::Manifest;
-use castrum_blueprints::names::{ClusterId, ComponentName, Digest, NodeName, ResourceKind, Role, Timestamp};
+use castrum_model::manifest::Manifest;
+use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourceKind, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::life::Bench;
@@ -162,7 +161,7 @@ impl Kept {
 }
 
 /// Lets the nodes of a loaded world go on, once the rules of their site are known.
-pub(crate) fn resume(state: &mut State, site: &castrum_blueprints::names::SiteName) {
+pub(crate) fn resume(state: &mut State, site: &castrum_model::names::SiteName) {
     let of_site = state.nodes.iter().filter(|(_, node)| {
         node.machine.site == *site && node.machine.kind == ResourceKind::Machine && node.run.life == 0
     });

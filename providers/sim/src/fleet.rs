@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
-use castrum_blueprints::availability::{Leave, Left};
-use castrum_blueprints::manifest::{Blob, Manifest};
-use castrum_blueprints::names::{Digest, NodeName, Role, Timestamp};
-use castrum_blueprints::node::{Offer, judge_offer};
-use castrum_blueprints::wire::Published;
+use castrum_agent_core::{Offer, judge_offer};
+use castrum_model::availability::{Leave, Left};
+use castrum_model::manifest::{Blob, Manifest};
+use castrum_model::names::{Digest, NodeName, Role, Timestamp};
+use castrum_model::wire::Published;
 use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, News, Publication, Reach};
 
 use crate::audit::Happened;

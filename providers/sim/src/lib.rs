@@ -1,7 +1,7 @@
 //! A deterministic, seeded, in-memory place with virtual time.
 //!
 //! It is for tests, rehearsals and benches: API limits, latencies and faults are data (a site's `settings`), and the
-//! nodes are agents in this process that run the real [`decide`](castrum_blueprints::node::decide) over modelled facts.
+//! nodes are agents in this process that run the real [`decide`](castrum_agent_core::decide) over modelled facts.
 //!
 //! ```text
 //!   Sim (a site: Provider, Power) ──┐

@@ -5,13 +5,13 @@ mod members;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use castrum_blueprints::availability::{Availability, Leave, Left};
-use castrum_blueprints::manifest::{ComponentManifest, Manifest};
-use castrum_blueprints::names::{ClusterId, ComponentName, Digest, NodeName, Role, Timestamp};
-use castrum_blueprints::node::{
+use castrum_agent_core::{
     Action, Attempt, Decision, HeldFacts, Progress, Standing, UnitState, apply, begin, decide, runs,
 };
-use castrum_blueprints::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
+use castrum_model::availability::{Availability, Leave, Left};
+use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, Role, Timestamp};
+use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 
 use crate::audit::{Happened, Happening};
 use crate::chance::Dice;

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_blueprints::boot::{BOOT_FILE, BootConfig};
-use castrum_blueprints::manifest::Manifest;
-use castrum_blueprints::names::{ComponentName, Digest, ResourcePath, Role, Timestamp};
-use castrum_blueprints::node::{
-    Action, Attempt, GivenUp, Ill, NodeFacts, Probation, UnitState, changed, is_tried, keeps_former,
-    recalled, way_back,
+use castrum_agent_core::{
+    Action, Attempt, Ill, NodeFacts, Probation, UnitState, changed, is_tried, keeps_former, recalled,
+    way_back,
 };
-use castrum_blueprints::status::{FellBack, NodeStatus, Phase, WayBack};
+use castrum_model::boot::{BOOT_FILE, BootConfig};
+use castrum_model::manifest::Manifest;
+use castrum_model::names::{ComponentName, Digest, ResourcePath, Role, Timestamp};
+use castrum_model::status::{FellBack, GivenUp, NodeStatus, Phase, WayBack};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -246,7 +246,7 @@ impl Node {
                 continue;
             };
             held.checks.retain(|name, _| {
-                let same = |check: &&castrum_blueprints::manifest::Check| check.name == *name;
+                let same = |check: &&castrum_model::manifest::Check| check.name == *name;
                 component.checks.iter().find(same) == before.checks.iter().find(same)
             });
         }

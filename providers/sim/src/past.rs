@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::names::{ResourcePath, SiteName, Timestamp};
-use castrum_blueprints::resource::ResourceSeen;
+use castrum_model::names::{ResourcePath, SiteName, Timestamp};
+use castrum_model::resource::ResourceSeen;
 
 use crate::place::{Place, Resource};
 

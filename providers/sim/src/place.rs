@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use castrum_blueprints::names::{Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
-use castrum_blueprints::network::Ipv4Net;
-use castrum_blueprints::resource::{MachineSeen, PowerState, ResourceSeen};
+use castrum_model::names::{Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_model::network::Ipv4Net;
+use castrum_model::resource::{MachineSeen, PowerState, ResourceSeen};
 use serde::{Deserialize, Serialize};
 
 /// Everything that exists in all sites of a world.

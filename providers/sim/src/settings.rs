@@ -3,10 +3,10 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::change::Property;
-use castrum_blueprints::names::{ComponentName, NodeName};
-use castrum_blueprints::network::{Ipv4Net, parse_cidr};
-use castrum_blueprints::settings::{SettingProblem, check_prefix};
+use castrum_model::names::{ComponentName, NodeName};
+use castrum_model::network::{Ipv4Net, parse_cidr};
+use castrum_model::resource::Property;
+use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{Validation, ValidationRequest};
 use serde_json::Value;
 

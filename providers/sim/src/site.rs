@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use castrum_blueprints::names::{NodeName, ResourceKind, ResourcePath, Role, SiteName};
-use castrum_blueprints::resource::{MachineSpec, ResourceSeen, ResourceSpec};
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::resource::{MachineSpec, ResourceSeen, ResourceSpec};
 use castrum_provider::{
     Abilities, Blind, Change, Ensured, Failure, FailureClass, Images, Observation, Power, PowerState,
     Provider, Removed, Wanted, Within, idempotency_key,

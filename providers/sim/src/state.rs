@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_blueprints::manifest::Manifest;
-use castrum_blueprints::names::{
+use castrum_agent_core::{Action, AgentDue, Offer, agent_due, judge_offer};
+use castrum_model::manifest::Manifest;
+use castrum_model::names::{
     ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, SiteName, Timestamp,
 };
-use castrum_blueprints::node::{Action, AgentDue, GivenUp, Offer, agent_due, judge_offer};
+use castrum_model::status::GivenUp;
 
 use crate::audit::{Happened, Happening};
 use crate::bucket::{Bucket, Lane};

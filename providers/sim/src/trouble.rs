@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_blueprints::names::{ComponentName, NodeName};
+use castrum_model::names::{ComponentName, NodeName};
 use castrum_provider::PowerState;
 
 use crate::audit::Happened;

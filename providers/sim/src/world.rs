@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use castrum_blueprints::names::{ClusterId, ComponentName, NodeName, ResourcePath, Timestamp};
-use castrum_blueprints::node::UnitState;
+use castrum_agent_core::UnitState;
+use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourcePath, Timestamp};
 use castrum_provider::{Clock, Fleet, PowerState};
 use tokio::sync::Notify;
 
@@ -148,11 +148,10 @@ impl World {
             let lines = |node: &Node| {
                 let status = node.run.status.as_ref();
                 let components = status.into_iter().flat_map(|status| &status.components);
-                let line =
-                    |(name, component): (&ComponentName, &castrum_blueprints::status::ComponentStatus)| {
-                        let member = node.facts.components.get(name).is_some_and(|held| held.member);
-                        format!("{name} {}{}", component.phase, if member { ", member" } else { "" })
-                    };
+                let line = |(name, component): (&ComponentName, &castrum_model::status::ComponentStatus)| {
+                    let member = node.facts.components.get(name).is_some_and(|held| held.member);
+                    format!("{name} {}{}", component.phase, if member { ", member" } else { "" })
+                };
                 components.map(line).collect()
             };
             state.nodes.iter().map(|(name, node)| (name.clone(), lines(node))).collect()

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_blueprints::names::{ClusterId, NodeName};
+use castrum_model::names::{ClusterId, NodeName};
 use castrum_provider::conformance::{Candidate, Check, Ground, Opened, Suite, Verdict};
 use castrum_provider::{Failure, FailureClass};
 use castrum_provider_sim::{Faults, Latencies, Range, Settings, Sim, World, runtime};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use castrum_blueprints::blueprint::Size;
-use castrum_blueprints::names::{ClusterId, ResourceKind, ResourcePath, Role};
+use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, Role};
+use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, BootData, Change, FailureClass, MachineSpec, NetworkSpec, PowerState, Provider, Removed,
     ResourceSpec, Wanted,

@@ -4,10 +4,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use castrum_blueprints::blueprint::ExistingMachine;
+use castrum_model::resource::ExistingMachine;
 use castrum_provider::{Failure, FailureClass};
-
-use crate::transport::{
+use castrum_transport::{
     Auth, ClientConfig, HostKeyPolicy, Limits, Route, RouteRequest, Session, SshError, SshErrorKind,
     command_line, parse_public_key,
 };

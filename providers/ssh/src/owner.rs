@@ -1,6 +1,6 @@
 //! The label on a machine that exists already: the file `/etc/castrum/owner` says whose it is.
 
-use castrum_blueprints::names::{ClusterId, Digest, ResourcePath, Timestamp};
+use castrum_model::names::{ClusterId, Digest, ResourcePath, Timestamp};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
 
 /// A machine's label.

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use async_trait::async_trait;
-use castrum_blueprints::blueprint::{ExistingMachine, Port};
-use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
-use castrum_blueprints::network::ContainerRange;
-use castrum_blueprints::preflight::{CONFLICTS_SCRIPT, Conflict};
-use castrum_blueprints::settings::SettingProblem;
+use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_model::network::{ContainerRange, Port};
+use castrum_model::preflight::{CONFLICTS_SCRIPT, Conflict};
+use castrum_model::resource::ExistingMachine;
+use castrum_model::settings::SettingProblem;
 use castrum_provider::{
     Abilities, Change, Ensured, Failure, FailureClass, MachineSeen, MachineSpec, Observation, PowerState,
     Provider, Removed, ResourceSeen, ResourceSpec, Validation, ValidationRequest, Wanted, now,

@@ -2,23 +2,26 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
 
+#[path = "../../transport/tests/support/mod.rs"]
 mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::blueprint::{ExistingMachine, Port, Protocol, Size};
-use castrum_blueprints::names::{ClusterId, ResourcePath, Role};
-use castrum_blueprints::network::ContainerRange;
-use castrum_blueprints::preflight::{Conflict, Sign};
-use castrum_blueprints::stack::Stack;
-use castrum_blueprints::{check, document, stacks};
+use castrum_config::overlaps::container_ranges;
+use castrum_config::stack::Stack;
+use castrum_config::{check, document, stacks};
+use castrum_model::names::{ClusterId, ResourcePath, Role};
+use castrum_model::network::{Port, Protocol};
+use castrum_model::preflight::{Conflict, Sign};
+use castrum_model::resource::{ExistingMachine, Size};
 use castrum_provider::{
     Attachments, Change, FailureClass, MachineSpec, PowerState, Provider, Removed, ResourceSpec, Wanted,
 };
-use castrum_provider_ssh::transport::{Auth, ClientConfig, Limits, Session};
 use castrum_provider_ssh::{Ssh, SshOptions, machines_of};
+use castrum_transport::{Auth, ClientConfig, Limits, Session};
+
 use support::{KeyPair, SOON, Server, Setup};
 
 const OURS: [u8; 6] = [1; 6];
@@ -326,7 +329,7 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
         [(path(1), named)].into(),
         SshOptions::new(config, Auth::default()),
     );
-    let findings = ssh.container_ranges(ContainerRange::all(&blueprint, &stack)).preflight(&[]).await;
+    let findings = ssh.container_ranges(container_ranges(&blueprint, &stack)).preflight(&[]).await;
     let expected = format!("the address {} of machine `named` is in the container range", server.address);
     let conflict = findings.iter().find(|finding| finding.message.starts_with(&expected));
     assert!(

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
 
+#[path = "../../transport/tests/support/mod.rs"]
 mod support;
 
 use std::collections::BTreeMap;
@@ -9,12 +10,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_blueprints::blueprint::ExistingMachine;
-use castrum_blueprints::names::{ClusterId, ResourcePath};
+use castrum_model::names::{ClusterId, ResourcePath};
+use castrum_model::resource::ExistingMachine;
 use castrum_provider::conformance::{Candidate, Ground, Opened, Suite, Verdict};
 use castrum_provider::{Abilities, Ensured, Failure, Observation, Provider, Removed, ResourceSpec, Wanted};
-use castrum_provider_ssh::transport::{Auth, ClientConfig, Limits, Session};
 use castrum_provider_ssh::{Ssh, SshOptions};
+use castrum_transport::{Auth, ClientConfig, Limits, Session};
+
 use support::{SOON, Server};
 
 /// Two machines, by the paths that the suite gives them.

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use castrum_blueprints::blueprint::Size;
-use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role};
+use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role};
+use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, BootData, ImageSpec, MachineSpec, NetworkSpec, Provider, ResourceSpec, Wanted,
 };

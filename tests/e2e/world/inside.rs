@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use castrum_blueprints::names::Digest;
+use castrum_model::names::Digest;
 use castrum_provider::PowerState;
 
 use super::{World, until, whether};

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use castrum_blueprints::event::{Event, What};
+use castrum_planner::event::{Event, What};
 
 use super::{APPLY, Running, catch};
 
@@ -64,7 +64,7 @@ pub struct Journal(pub Vec<Event>);
 
 impl Journal {
     pub(super) fn read(dir: &Path) -> Self {
-        let (events, _) = castrum::project::read_journal(&dir.join(FILE)).expect("a journal");
+        let (events, _) = castrum_engine::project::read_journal(&dir.join(FILE)).expect("a journal");
         Self(events)
     }
 

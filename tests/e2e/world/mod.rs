@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use castrum_blueprints::names::ClusterId;
+use castrum_model::names::ClusterId;
 
 pub use ground::Ground;
 pub use inside::Cut;
@@ -217,7 +217,7 @@ fn castrum(dir: &Path, config: &Path) -> Command {
 
 fn cluster_id(dir: &Path) -> Option<ClusterId> {
     let text = fs::read_to_string(dir.join("castrum.lock")).ok()?;
-    Some(castrum_blueprints::lock::Lock::from_text(&text).expect("a lock file of ours").cluster)
+    Some(castrum_planner::lock::Lock::from_text(&text).expect("a lock file of ours").cluster)
 }
 
 fn leftovers(id: &ClusterId) -> Vec<String> {

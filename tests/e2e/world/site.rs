@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum::keyring::{KeyringFile, Unlock};
-use castrum::link::{ClientTls, Direct, MasterClient};
-use castrum::trust::Trust;
-use castrum_blueprints::manifest::AGENT_PORT;
-use castrum_blueprints::names::{ResourceKind, ResourcePath, SiteName};
-use castrum_blueprints::status::{NodeStatus, Phase};
-use castrum_blueprints::wire::{HeardStatus, WatchAnswer};
+use castrum_engine::keyring::{KeyringFile, Unlock};
+use castrum_engine::link::{ClientTls, Direct, MasterClient};
+use castrum_engine::trust::Trust;
+use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
+use castrum_model::network::AGENT_PORT;
+use castrum_model::status::{NodeStatus, Phase};
+use castrum_model::wire::{HeardStatus, WatchAnswer};
 use castrum_provider::{PowerState, Provider};
 use castrum_provider_local::{Local, LocalOptions};
 

@@ -10,16 +10,13 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use castrum_blueprints::names::{ComponentName, NodeName, Role, Timestamp};
-use castrum_blueprints::observed::Observed;
-use castrum_blueprints::plan::{Progress, foresee, plan};
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::{Progress, foresee, plan};
 use castrum_provider_sim::{Component, Latencies, Settings};
-use castrum_tests::camp;
-use castrum_tests::clouds;
 use castrum_tests::cluster::Cluster;
-use castrum_tests::idle;
-use castrum_tests::makespan;
 use castrum_tests::rig::{Rig, on_sim};
+use castrum_tests::{camp, clouds, idle, makespan};
 
 type Error = Box<dyn std::error::Error>;
 

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use castrum_blueprints::planted::{Bug, with};
+use castrum_model::planted::{Bug, with};
 use castrum_tests::hunt::{Script, Tally, live};
 
 /// Single steps, which are told of a single life.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use castrum_blueprints::charter::Since;
-use castrum_blueprints::keys::Stage;
-use castrum_blueprints::lock::Lock;
-use castrum_blueprints::names::NodeName;
-use castrum_blueprints::plan::Progress;
+use castrum_model::charter::Since;
+use castrum_model::keys::Stage;
+use castrum_model::names::NodeName;
+use castrum_planner::lock::Lock;
+use castrum_planner::plan::Progress;
 
 use super::play::{Ended, Player, Run, started};
 use super::script::Deed;

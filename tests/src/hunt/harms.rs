@@ -1,6 +1,6 @@
 //! What goes wrong in an act, as it is done to the place and to nodes.
 
-use castrum_blueprints::names::NodeName;
+use castrum_model::names::NodeName;
 use castrum_provider_sim::{Component, Faults, Settings, World};
 
 use super::play::pass;

@@ -1,8 +1,8 @@
 //! A life as it is drawn from its seed: a cluster, its acts, and what goes wrong in each.
 
-use castrum_blueprints::availability::Availability;
-use castrum_blueprints::blueprint::Limits;
-use castrum_blueprints::names::{ComponentName, NodeName, Role};
+use castrum_config::blueprint::Limits;
+use castrum_model::availability::Availability;
+use castrum_model::names::{ComponentName, NodeName, Role};
 use castrum_provider_sim::{Component, Latencies, Range, Settings};
 
 use super::chance::Chance;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use castrum_blueprints::availability::{Availability, Leave};
-use castrum_blueprints::desired::{Desired, DesiredNode};
-use castrum_blueprints::names::{ComponentName, NodeName, Role, Timestamp};
-use castrum_blueprints::render::Renderer;
+use castrum_config::render::Renderer;
+use castrum_model::availability::{Availability, Leave};
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_provider_sim::{Happened, Happening, Joining};
 
 use super::script::Deed;

@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use castrum::cancel::{Cancel, Canceller};
-use castrum::engine::{Engine, Outcome, ProjectPort, Sites};
-use castrum::events::Events;
-use castrum_blueprints::blueprint::{Blueprint, Disk, Size};
-use castrum_blueprints::desired::{Desired, resolve};
-use castrum_blueprints::lock::Lock;
-use castrum_blueprints::names::{ClusterId, Role};
-use castrum_blueprints::plan::{Progress, plan};
+use castrum_config::blueprint::Blueprint;
+use castrum_engine::cancel::{Cancel, Canceller};
+use castrum_engine::engine::{Engine, Outcome, ProjectPort, Sites};
+use castrum_engine::events::Events;
+use castrum_model::names::{ClusterId, Role};
+use castrum_model::resource::{Disk, Size};
+use castrum_planner::desired::{Desired, resolve};
+use castrum_planner::lock::Lock;
+use castrum_planner::plan::{Progress, plan};
 use castrum_provider::{Deadlines, Executable, Failure, Hello, ProcessProvider, Provider};
 use castrum_provider_sim::World;
 use serde_json::{Value, json};
@@ -150,7 +151,7 @@ impl Camp {
         let world = World::new(cluster.lock.cluster.clone());
         let twin = Arc::new(Twin::new(Arc::clone(&cloud), &world));
         let sites = Sites(BTreeMap::from([(site(), Arc::clone(&twin) as Arc<dyn Provider>)]));
-        castrum::pin::pin_images(&sites, &mut cluster.lock).await.expect("the account has images");
+        castrum_engine::pin::pin_images(&sites, &mut cluster.lock).await.expect("the account has images");
         let project = Arc::new(MemoryProject::new(cluster.lock.clone()));
         Self { peer, cluster, world, project, cloud, twin, program, _folder: folder }
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use castrum_blueprints::names::{ResourceKind, ResourcePath};
+use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{
     Abilities, Attachments, Ensured, Failure, Images, Observation, Power, PowerState, ProcessProvider,
     Provider, Removed, ResourceSeen, ResourceSpec, Wanted,

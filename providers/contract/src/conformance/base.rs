@@ -1,8 +1,9 @@
 //! What machines stand on while a provider is checked: one resource of each kind that the place makes, and a machine that
 //! is attached to all of them.
 
-use castrum_blueprints::blueprint::{Port, Protocol, Size};
-use castrum_blueprints::names::{ResourceKind, Role};
+use castrum_model::names::{ResourceKind, Role};
+use castrum_model::network::{Port, Protocol};
+use castrum_model::resource::Size;
 
 use super::{Miss, Opened, Suite, skipped};
 use crate::{

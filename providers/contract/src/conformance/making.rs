@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use castrum_blueprints::names::ResourceKind;
+use castrum_model::names::ResourceKind;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Checked, Miss, Opened, Suite, failed, must, skipped};

@@ -1,6 +1,6 @@
 //! Checks of what belongs to whom, and of what is not seen.
 
-use castrum_blueprints::names::ResourceKind;
+use castrum_model::names::ResourceKind;
 
 use super::base::one_of_each;
 use super::{Checked, Miss, Opened, Suite, failed, must, skipped};

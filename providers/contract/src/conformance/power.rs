@@ -1,8 +1,9 @@
 //! Checks of power control: told as it is, where it was put, and on again when wanted.
 
+use castrum_model::names::{ResourceKind, ResourcePath};
+
 use super::{Checked, Miss, Suite, failed, must, skipped};
 use crate::{Change, Failure, FailureClass, Power, PowerState, Provider};
-use castrum_blueprints::names::{ResourceKind, ResourcePath};
 
 fn done<T>(what: &str, answer: Result<T, Failure>) -> Result<T, Miss> {
     answer.map_err(|failure| failed(format!("{what} fails: {failure}")))

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use castrum_blueprints::names::{ClusterId, Digest, ResourceKind, ResourcePath};
+use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Candidate, Check, Checked, Ground, Miss, Opened, Outcome, Verdict, failed, must};

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::memory::{Flaw, MemoryCandidate, ground};
 use castrum_provider::conformance::{Check, Outcome, Suite, Verdict};
+
+use crate::memory::{Flaw, MemoryCandidate, ground};
 
 async fn outcomes(flaw: Flaw, served: bool) -> Vec<Outcome> {
     let (candidate, ground) = (MemoryCandidate::new(flaw, served), ground());

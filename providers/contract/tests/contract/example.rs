@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_blueprints::names::ClusterId;
+use castrum_model::names::ClusterId;
 use castrum_provider::conformance::{Candidate, Ground, Opened, Suite, Verdict};
 use castrum_provider::{Deadlines, Executable, Failure, Hello, ProcessProvider};
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use castrum_blueprints::names::ClusterId;
+use castrum_model::names::ClusterId;
 use castrum_provider::{
     BootData, Deadlines, Executable, Failure, FailureClass, NetworkSpec, ProcessProvider, Provider, Removed,
     ResourceSpec, Wanted,

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_blueprints::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName, Timestamp};
+use castrum_model::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName, Timestamp};
 use castrum_provider::conformance::{Candidate, Ground, Opened};
 use castrum_provider::{
     Abilities, About, Blind, Change, Deadlines, Ensured, Failure, FailureClass, Hello, Launch, Line,

@@ -3,16 +3,17 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::memory::{ABOUT, Flaw, Memory, Place};
 use async_trait::async_trait;
-use castrum_blueprints::blueprint::Size;
-use castrum_blueprints::names::{ClusterId, Role};
+use castrum_model::names::{ClusterId, Role};
+use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, BootData, Change, Deadlines, Failure, FailureClass, Hello, Launch, Line, MachineSpec, Peer,
     PowerState, ProcessProvider, Provider, Removed, ResourceSpec, Told, Wanted, serve,
 };
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+use crate::memory::{ABOUT, Flaw, Memory, Place};
 
 const DOCUMENT: &str = include_str!("../../../PROTOCOL.md");
 

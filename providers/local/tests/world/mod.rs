@@ -10,8 +10,8 @@ use std::process::{Command, ExitCode, Stdio};
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use castrum_blueprints::blueprint::Size;
-use castrum_blueprints::names::{ClusterId, ResourceKind, ResourcePath, Role};
+use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, Role};
+use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, BootData, Change, ImageSpec, MachineSpec, NetworkSpec, Provider, Removed, ResourceSpec,
     Wanted,
@@ -308,7 +308,7 @@ pub fn wait_no_process(text: &str) {
 /// A cluster id that no other run uses.
 pub fn fresh_cluster() -> ClusterId {
     let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos();
-    let bytes = castrum_blueprints::names::Digest::of(format!("{nanos} {}", std::process::id()).as_bytes());
+    let bytes = castrum_model::names::Digest::of(format!("{nanos} {}", std::process::id()).as_bytes());
     bytes.short().parse().unwrap()
 }
 

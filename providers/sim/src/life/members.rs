@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use castrum_blueprints::charter::MemberChange;
-use castrum_blueprints::manifest::{ComponentManifest, Manifest, MemberOrder};
-use castrum_blueprints::names::{ComponentName, NodeName, Role};
-use castrum_blueprints::node::Action;
+use castrum_agent_core::Action;
+use castrum_model::charter::MemberChange;
+use castrum_model::manifest::{ComponentManifest, Manifest, MemberOrder};
+use castrum_model::names::{ComponentName, NodeName, Role};
 use serde::{Deserialize, Serialize};
 
 use super::Scene;

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
-use castrum_blueprints::settings::SettingProblem;
+use castrum_model::settings::SettingProblem;
 use serde_json::Value;
 
 use super::Range;

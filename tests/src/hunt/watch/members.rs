@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use castrum_blueprints::charter::{Charter, Charters, MemberChange};
-use castrum_blueprints::desired::Desired;
-use castrum_blueprints::names::{ComponentName, NodeName, Role};
+use castrum_model::charter::{Charter, Charters, MemberChange};
+use castrum_model::names::{ComponentName, NodeName, Role};
+use castrum_planner::desired::Desired;
 
 use super::{Ground, Watch, known_before, masters};
 
@@ -146,7 +146,7 @@ impl Watch {
         &self,
         ground: &Ground<'_>,
         component: &ComponentName,
-        known: castrum_blueprints::names::Timestamp,
+        known: castrum_model::names::Timestamp,
     ) -> (usize, usize) {
         let voters = self.voters(ground.desired, component);
         (voters.iter().filter(|voter| self.serves(voter, component, known)).count(), voters.len())

@@ -1,7 +1,7 @@
 //! What the watch finds and what it does not, told happening by happening.
 
-use castrum_blueprints::charter::{Charter, MemberChange, Pending, Seat, Since};
-use castrum_blueprints::names::{ComponentName, Timestamp};
+use castrum_model::charter::{Charter, MemberChange, Pending, Seat, Since};
+use castrum_model::names::{ComponentName, Timestamp};
 use castrum_provider_sim::{Happened, Happening};
 
 use super::{Deed, Ground, Watch};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use castrum_blueprints::availability::Availability;
-use castrum_blueprints::names::{ComponentName, Role, Timestamp};
+use castrum_model::availability::Availability;
+use castrum_model::names::{ComponentName, Role, Timestamp};
 use castrum_provider_sim::{Happened, Trouble};
 
 /// What is known of one node.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use castrum_blueprints::keys::{Credentials, Keys, Stage};
-use castrum_blueprints::names::NodeName;
+use castrum_model::keys::{Credentials, Keys, Stage};
+use castrum_model::names::NodeName;
 
 use super::{Ground, Watch, masters};
 

@@ -1,0 +1,79 @@
+//! Fields that are well-formed but that the provider or the role cannot apply.
+
+use castrum_model::names::Role;
+use serde_json::Value;
+
+use super::Check;
+use crate::document::Code;
+use crate::document::path::steps;
+use crate::document::written::{Given, WrittenGroup};
+
+/// Provider, group field, and the reason why the provider cannot apply the field.
+const UNSUPPORTED: [(&str, &str, &str); 5] = [
+    ("ssh", "size", "it uses the listed machines as they are"),
+    ("ssh", "disks", "it neither creates nor mounts disks"),
+    ("ssh", "zones", "it does not place machines"),
+    ("local", "size", "its nodes share the processors, memory and disk of this machine"),
+    ("local", "zones", "all its nodes run on this machine"),
+];
+
+impl Check<'_> {
+    pub(super) fn unsupported_fields(&mut self, group: &WrittenGroup) {
+        let Some(provider) = self.provider(group) else { return };
+        for (_, field, reason) in UNSUPPORTED.into_iter().filter(|(name, ..)| *name == provider) {
+            let path = steps!["groups", group.name.as_str(), field];
+            if self.document.contains(path) {
+                let message = format!("provider `{provider}` does not support `{field}`: {reason}");
+                self.key_error(Code::Conflict, path, message, &format!("remove `{field}`"));
+            }
+        }
+        self.overridden_size(group);
+        let has_firewall = !matches!(provider, "ssh" | "local");
+        if has_firewall && group.role == Some(Role::Agent) && !group.open_ports.is_empty() {
+            self.advise(
+                steps!["groups", group.name.as_str(), "openPorts"],
+                "private agents have no public address, so these ports are only reachable inside the site",
+                "open the ports on a group with `role: public-agent` to reach them from outside",
+            );
+        }
+    }
+
+    /// A site's `instanceType` decides the processors and memory of the machines that it applies to.
+    fn overridden_size(&mut self, group: &WrittenGroup) {
+        let site = match (&group.site, self.written.sites.as_slice()) {
+            (Given::No, [only]) => Some(only),
+            (Given::Yes(name), sites) => sites.iter().find(|site| site.name == *name),
+            _ => None,
+        };
+        let overrides = match site.and_then(|site| site.settings.get("instanceType")) {
+            Some(Value::Object(by_role)) => {
+                group.role.is_some_and(|role| by_role.contains_key(role.as_str()))
+            }
+            other => other.is_some(),
+        };
+        for field in ["cpus", "memory"] {
+            let path = steps!["groups", group.name.as_str(), "size", field];
+            if overrides && self.document.contains(path) {
+                let message = format!("`size.{field}` has no effect, because the site sets `instanceType`");
+                self.advise(path, message, "remove one of them; changing either replaces the machines");
+            }
+        }
+    }
+
+    /// Authorized keys reach a node in its user data, which `ssh` machines never read.
+    pub(super) fn unsupported_access(&mut self) {
+        let groups = &self.written.groups;
+        let on_ssh = groups.iter().filter(|group| self.provider(group) == Some("ssh")).count();
+        if on_ssh == 0 || self.written.access.authorized_keys.is_empty() {
+            return;
+        }
+        let path = steps!["access", "authorizedKeys"];
+        let message = "provider `ssh` does not install `authorizedKeys` on its machines";
+        let hint = "add the keys to `~/.ssh/authorized_keys` on those machines instead";
+        if on_ssh == groups.len() {
+            self.key_error(Code::Conflict, path, message.to_owned(), hint);
+        } else {
+            self.advise(path, message, hint);
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Where in a blueprint something is, by the keys that lead to it: `groups.masters.count`.
+//!
+//! Steps borrow from the document, because most paths are walked and never shown.
+
+use std::fmt::Write as _;
+
+use castrum_model::diagnostic::clip;
+
+/// One step from a value to a value inside it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step<'a> {
+    /// To the value of this key.
+    Key(&'a str),
+    /// To this item of a list, from 0.
+    Item(usize),
+}
+
+impl<'a> From<&'a str> for Step<'a> {
+    fn from(key: &'a str) -> Self {
+        Self::Key(key)
+    }
+}
+
+impl From<usize> for Step<'_> {
+    fn from(item: usize) -> Self {
+        Self::Item(item)
+    }
+}
+
+/// The path of these steps, as people write it.
+pub(crate) fn show(steps: &[Step<'_>]) -> String {
+    let mut out = String::new();
+    for step in steps {
+        match step {
+            Step::Item(item) => {
+                let _ = write!(out, "[{item}]");
+            }
+            Step::Key(key) => {
+                if !out.is_empty() {
+                    out.push('.');
+                }
+                out.push_str(&show_key(key));
+            }
+        }
+    }
+    out
+}
+
+fn show_key(key: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    if !key.is_empty() && key.len() <= 60 && key.chars().all(plain) {
+        return key.to_owned();
+    }
+    format!("\"{}\"", clip(key))
+}
+
+/// A path, written as its steps.
+macro_rules! steps {
+    ($($step:expr),* $(,)?) => {
+        &[$($crate::document::path::Step::from($step)),*]
+    };
+}
+pub(crate) use steps;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_reads_as_people_write_it() {
+        assert_eq!(
+            show(steps!["groups", "rack", "machines", 2, "address"]),
+            "groups.rack.machines[2].address"
+        );
+        assert_eq!(show(steps!["labels", "a.b"]), "labels.\"a.b\"");
+        assert_eq!(show(&[]), "");
+    }
+}

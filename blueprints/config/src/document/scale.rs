@@ -1,0 +1,121 @@
+//! The text of a blueprint in which groups have other numbers of nodes, and all else is as its author wrote it.
+
+use std::collections::BTreeMap;
+
+use castrum_model::diagnostic::did_you_mean;
+
+use super::Document;
+use super::tree::{Entry, Kind, Node};
+
+/// Why a group has no other number of nodes.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ScaleError {
+    /// There is no such group.
+    #[error("the blueprint has no group `{group}`")]
+    NoGroup {
+        /// The name.
+        group: String,
+        /// What may have been meant.
+        hint: Option<String>,
+    },
+    /// Its machines exist already, and are listed.
+    #[error("the group `{group}` has as many nodes as it lists machines")]
+    Listed {
+        /// The group.
+        group: String,
+    },
+}
+
+/// The text of a document that is valid, in which each group of `counts` has that number of nodes.
+pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<String, ScaleError> {
+    let groups = document.root.as_ref().and_then(|root| root.entry("groups"));
+    let groups = groups.map(|entry| entry.value.entries()).unwrap_or_default();
+    let mut edits = BTreeMap::new();
+    for (name, count) in counts {
+        let Some(group) = groups.iter().find(|entry| *entry.key == **name) else {
+            let hint = did_you_mean(name, groups.iter().map(|entry| &*entry.key));
+            return Err(ScaleError::NoGroup { group: name.clone(), hint });
+        };
+        if group.value.entry("machines").is_some() {
+            return Err(ScaleError::Listed { group: name.clone() });
+        }
+        edits.extend(edit(document, &group.value, *count));
+    }
+    let mut text = document.source.text.clone();
+    // From the end, so that places before stay where they are.
+    for ((start, end), new) in edits.into_iter().rev() {
+        text.replace_range(start..end, &new);
+    }
+    Ok(text)
+}
+
+/// Which stretch of the text is replaced, and by what.
+fn edit(document: &Document, group: &Node, count: u32) -> Option<((usize, usize), String)> {
+    if let Some(Entry { value, .. }) = group.entry("count") {
+        return Some(((value.span.start, value.span.end), count.to_string()));
+    }
+    let first = group.entries().first()?.key_span.start;
+    let flow = matches!(group.kind, Kind::Map(_, true));
+    let separator =
+        if flow { ", ".to_owned() } else { format!("\n{}", " ".repeat(document.source.indent(first))) };
+    Some(((first, first), format!("count: {count}{separator}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::read;
+    use super::*;
+
+    const TEXT: &str = "\
+# Mine.
+apiVersion: castrum/v1
+name: demo
+groups:
+  masters: { role: master, count: 3 }  # three
+  agents:
+    role: agent  # for work
+    count: 0x2
+  edges:
+    # Seen from outside.
+    role: public-agent
+  flow: {role: agent, site: here}
+  listed: { role: agent, machines: [{ address: a }] }
+";
+
+    fn to(counts: &[(&str, u32)]) -> Result<String, ScaleError> {
+        let counts = counts.iter().map(|(group, count)| ((*group).to_owned(), *count)).collect();
+        scaled(&read("a.yaml", TEXT.as_bytes()), &counts)
+    }
+
+    #[test]
+    fn only_the_numbers_change_and_comments_stay() {
+        let text = to(&[("agents", 12), ("masters", 5), ("edges", 2), ("flow", 7)]).expect("scaled");
+        let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
+        let (before, after) = (lines(TEXT), lines(&text));
+        let new: Vec<&String> = after.iter().filter(|line| !before.contains(line)).collect();
+        assert_eq!(
+            new,
+            [
+                "  masters: { role: master, count: 5 }  # three",
+                "    count: 12",
+                "    count: 2",
+                "  flow: {count: 7, role: agent, site: here}",
+            ]
+        );
+        assert_eq!(after.len(), before.len() + 1);
+        assert!(text.contains("    # Seen from outside.\n    count: 2\n    role: public-agent\n"), "{text}");
+        assert_eq!(to(&[]).expect("nothing to do"), TEXT);
+        let again = read("a.yaml", text.as_bytes()).data().expect("YAML");
+        assert_eq!(
+            (&again["groups"]["agents"]["count"], &again["groups"]["edges"]["count"]),
+            (&12.into(), &2.into())
+        );
+    }
+
+    #[test]
+    fn what_cannot_be_scaled_is_said_with_what_may_have_been_meant() {
+        let Err(ScaleError::NoGroup { group, hint }) = to(&[("agent", 2)]) else { panic!("there is none") };
+        assert!(group == "agent" && hint.is_some_and(|hint| hint.contains("agents")));
+        assert_eq!(to(&[("listed", 2)]), Err(ScaleError::Listed { group: "listed".to_owned() }));
+    }
+}

@@ -1,0 +1,13 @@
+//! Parses and validates blueprints and stacks, and renders their templates and cloud-init user data.
+//!
+//! This crate does no I/O and reads no clock. `blueprints/clippy.toml` enforces that.
+
+pub mod blueprint;
+pub mod check;
+pub mod document;
+pub mod overlaps;
+pub mod render;
+pub mod settings;
+pub mod stack;
+pub mod stacks;
+pub mod user_data;

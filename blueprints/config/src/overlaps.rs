@@ -1,0 +1,97 @@
+//! Finds overlaps between container ranges and node addresses.
+//!
+//! A node routes each container range to a local bridge, so it cannot reach another node whose address is in one.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use castrum_model::names::SiteName;
+use castrum_model::network::{ContainerRange, Ipv4Net, overlap, parse_cidr};
+
+use crate::blueprint::Blueprint;
+use crate::document::{Code, Problem};
+use crate::stack::Stack;
+
+fn conflict(keys: Vec<String>, message: String, hint: String) -> Problem {
+    Problem { keys, code: Code::Conflict, message, hint: Some(hint) }
+}
+
+/// Every overlap that the blueprint alone reveals. `default_pools` holds, by site, the range from which the provider
+/// picks a network when the site has no `cidr`.
+pub fn overlaps(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    default_pools: &BTreeMap<SiteName, Ipv4Net>,
+) -> Vec<Problem> {
+    let ranges = container_ranges(blueprint, stack);
+    let mut problems = Vec::new();
+    for (index, one) in ranges.iter().enumerate() {
+        for other in ranges[..index].iter().filter(|other| overlap(one.range, other.range)) {
+            // Point at the value that is in the file.
+            let (one, other) = if one.is_default { (other, one) } else { (one, other) };
+            let hint = "change one of the two settings; container ranges must not overlap".to_owned();
+            problems.push(conflict(one.keys(), format!("{one} overlaps {other}"), hint));
+        }
+        for (name, site) in &blueprint.sites {
+            let keys = ["sites", name.as_str(), "settings", "cidr"].map(str::to_owned);
+            let path = keys.join(".");
+            if let Some(value) = site.settings.get("cidr") {
+                let cidr = value.as_str().and_then(parse_cidr).filter(|cidr| overlap(*cidr, one.range));
+                problems.extend(cidr.map(|cidr| {
+                    let message = format!("the range {cidr} of site `{name}` overlaps {one}");
+                    conflict(keys.into(), message, format!("change `{path}`, or {}", one.hint()))
+                }));
+            } else if let Some(pool) = default_pools.get(name).filter(|pool| overlap(**pool, one.range)) {
+                let message = format!("site `{name}` takes its range from {pool}, which overlaps {one}");
+                let hint =
+                    format!("set `{path}` to a range outside {}, or {}", one.range.trunc(), one.hint());
+                problems.push(conflict(one.keys(), message, hint));
+            }
+        }
+    }
+    problems.extend(listed_machines(blueprint, &ranges));
+    problems
+}
+
+fn listed_machines(blueprint: &Blueprint, ranges: &[ContainerRange]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, group) in &blueprint.groups {
+        for (index, machine) in group.machines.iter().enumerate() {
+            let fields =
+                [("address", machine.address.parse().ok()), ("privateAddress", machine.private_address)];
+            for (field, address) in fields {
+                let Some(address) = address else { continue };
+                let Some(range) = ranges.iter().find(|range| range.contains(address)) else { continue };
+                let keys =
+                    ["groups", name.as_str(), "machines", &index.to_string(), field].map(str::to_owned);
+                let message = format!("the address {address} is in {range}");
+                problems.push(conflict(keys.into(), message, range.hint()));
+            }
+        }
+    }
+    problems
+}
+
+/// The container ranges of `stack` with the blueprint's settings applied. Malformed values are skipped.
+pub fn container_ranges(blueprint: &Blueprint, stack: &Stack) -> Vec<ContainerRange> {
+    let mut ranges = Vec::new();
+    for (component, declared) in &stack.components {
+        let values = blueprint.stack.settings.get(component.as_str());
+        for (name, setting) in declared.settings.iter().filter(|(_, setting)| setting.container_range) {
+            let value = values.and_then(|values| values.get(name));
+            let range = value.unwrap_or(&setting.default).as_str().and_then(parse_cidr);
+            ranges.extend(range.map(|range| ContainerRange {
+                component: component.to_string(),
+                setting: name.clone(),
+                range,
+                is_default: value.is_none(),
+            }));
+        }
+    }
+    ranges
+}
+
+/// An error at the setting of `range`: the address of `node` is in the range.
+pub fn address_conflict(range: &ContainerRange, node: &str, address: IpAddr) -> Problem {
+    conflict(range.keys(), format!("the address {address} of {node} is in {range}"), range.hint())
+}

@@ -1,0 +1,67 @@
+//! Validation of the free-form `settings` maps of a blueprint: stack settings against the types that the stack declares,
+//! and the site settings that Castrum itself reads. Providers validate the remaining site settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::settings::{SettingProblem, check_range, suggestion};
+use serde_json::Value;
+
+use crate::blueprint::StackChoice;
+use crate::document::{Code, Problem, is_zone};
+use crate::stack::{Source, Stack};
+
+/// Checks the site settings that Castrum itself reads, for any provider: `cidr`, `zones` and `gateways`.
+pub fn check_site(settings: &BTreeMap<String, Value>) -> Vec<SettingProblem> {
+    let check = |(name, value): (&String, &Value)| match name.as_str() {
+        "cidr" => check_range(name, value, false),
+        "gateways" if !matches!(value.as_str(), Some("single" | "per-zone")) => {
+            Some(SettingProblem::malformed(name, value, "`single` (the default) or `per-zone`"))
+        }
+        "zones" => {
+            let mut seen = BTreeSet::new();
+            let valid = value.as_array().is_some_and(|zones| {
+                zones.iter().all(|zone| zone.as_str().is_some_and(|zone| is_zone(zone) && seen.insert(zone)))
+            });
+            (!valid).then(|| SettingProblem::malformed(name, value, "a list of distinct zone names"))
+        }
+        _ => None,
+    };
+    settings.iter().filter_map(check).collect()
+}
+
+/// Checks `stack.settings` and `stack.componentReleases` against the stack.
+pub fn check_stack(choice: &StackChoice, stack: &Stack) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let packaged = stack.components.iter().filter(|(_, known)| matches!(known.source, Some(Source::Deb(_))));
+    let packaged: Vec<&str> = packaged.map(|(name, _)| name.as_str()).collect();
+    for name in choice.releases.keys().filter(|name| !packaged.contains(&name.as_str())) {
+        let message = format!("the stack has no component `{name}` that is made of packages");
+        let problem = SettingProblem::new(name, message, suggestion(name, &packaged));
+        problems.push(locate(problem, &["stack", "componentReleases"]));
+    }
+    for (name, values) in &choice.settings {
+        let Some(component) = stack.components.get(name.as_str()) else {
+            let known: Vec<&str> =
+                stack.components.keys().map(castrum_model::names::ComponentName::as_str).collect();
+            let message = format!("the stack has no component `{name}`");
+            problems.push(locate(
+                SettingProblem::new(name, message, suggestion(name, &known)),
+                &["stack", "settings"],
+            ));
+            continue;
+        };
+        let known: Vec<&str> = component.settings.keys().map(String::as_str).collect();
+        let unknown = SettingProblem::unknown(&format!("component `{name}`"), values, &known);
+        let malformed =
+            values.iter().filter_map(|(key, value)| component.settings.get(key)?.check(key, value));
+        let found = unknown.into_iter().chain(malformed);
+        problems.extend(found.map(|problem| locate(problem, &["stack", "settings", name])));
+    }
+    problems
+}
+
+/// Positions `problem` in a blueprint. `parent` is the path of the `settings` map.
+pub fn locate(problem: SettingProblem, parent: &[&str]) -> Problem {
+    let keys = parent.iter().map(|key| (*key).to_owned()).chain(problem.path).collect();
+    Problem { keys, code: Code::BadValue, message: problem.message, hint: problem.hint }
+}

@@ -1,0 +1,201 @@
+//! Settings that a stack declares and a blueprint may override.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use castrum_model::settings::{SettingProblem, check_prefix, check_range};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// A stack setting that a blueprint may override.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Setting {
+    /// What it does, in a sentence.
+    pub description: String,
+    /// The value when the blueprint does not set one.
+    pub default: Value,
+    /// The accepted values. Without a type, any value of the same JSON type as `default` is accepted.
+    #[serde(default, rename = "type")]
+    pub kind: Option<SettingType>,
+    /// The smallest value of an `integer`.
+    #[serde(default)]
+    pub min: Option<i64>,
+    /// The largest value of an `integer`.
+    #[serde(default)]
+    pub max: Option<i64>,
+    /// The longest prefix (the smallest network) of a `cidr` or `hostCidr`.
+    #[serde(default)]
+    pub max_prefix: Option<u8>,
+    /// Whether containers get their addresses from this `cidr` or `hostCidr`. It must then overlap neither another
+    /// container range nor any node address.
+    #[serde(default)]
+    pub container_range: bool,
+}
+
+/// The type of a stack setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum SettingType {
+    /// A whole number, optionally bounded by `min` and `max`.
+    Integer,
+    /// A port number, 1 to 65535.
+    Port,
+    /// A positive duration with units in descending order, such as `7d` or `1h30m`.
+    Duration,
+    /// An IPv4 network, such as `172.27.0.0/16`.
+    Cidr,
+    /// An IPv4 host address with the prefix length of its network, such as `172.26.0.1/24`.
+    HostCidr,
+    /// A list of IPv4 or IPv6 addresses of other hosts: no loopback, unspecified or multicast address.
+    IpList,
+}
+
+impl Setting {
+    /// Errors in the declaration of the setting `name` in `stack.yaml`.
+    pub(crate) fn declaration_errors(&self, name: &str) -> Vec<String> {
+        let mut errors = Vec::new();
+        if (self.min.is_some() || self.max.is_some()) && self.kind != Some(SettingType::Integer) {
+            errors.push("`min` and `max` need `type: integer`".to_owned());
+        }
+        let is_range = matches!(self.kind, Some(SettingType::Cidr | SettingType::HostCidr));
+        if (self.max_prefix.is_some() || self.container_range) && !is_range {
+            errors.push("`maxPrefix` and `containerRange` need `type: cidr` or `type: hostCidr`".to_owned());
+        }
+        let default = self.check(name, &self.default);
+        errors.extend(default.map(|problem| format!("the default is invalid: {}", problem.message)));
+        errors.into_iter().map(|error| format!("setting `{name}`: {error}")).collect()
+    }
+
+    pub(crate) fn check(&self, name: &str, value: &Value) -> Option<SettingProblem> {
+        let require =
+            |valid: bool, expected: &str| (!valid).then(|| SettingProblem::malformed(name, value, expected));
+        let within =
+            |range: RangeInclusive<i64>| value.as_i64().is_some_and(|number| range.contains(&number));
+        let Some(kind) = self.kind else {
+            let same_type = std::mem::discriminant(value) == std::mem::discriminant(&self.default);
+            return require(same_type, &format!("a value like `{}`", self.default));
+        };
+        match kind {
+            SettingType::Integer => {
+                let bounds = match (self.min, self.max) {
+                    (Some(min), Some(max)) => format!(" from {min} to {max}"),
+                    (Some(min), None) => format!(" of at least {min}"),
+                    (None, Some(max)) => format!(" of at most {max}"),
+                    (None, None) => String::new(),
+                };
+                let range = self.min.unwrap_or(i64::MIN)..=self.max.unwrap_or(i64::MAX);
+                require(within(range), &format!("a whole number{bounds}"))
+            }
+            SettingType::Port => require(within(1..=65_535), "a port number from 1 to 65535"),
+            SettingType::Duration => require(
+                value.as_str().is_some_and(is_duration),
+                "a duration such as `7d` or `1h30m`, with the units y, w, d, h, m, s or ms",
+            ),
+            SettingType::IpList => {
+                let is_remote = |ip: IpAddr| !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast());
+                let is_address =
+                    |item: &Value| item.as_str().is_some_and(|text| text.parse().is_ok_and(is_remote));
+                require(
+                    value.as_array().is_some_and(|items| items.iter().all(is_address)),
+                    "a list of IP addresses such as `[192.0.2.53]`, without loopback, unspecified or multicast addresses",
+                )
+            }
+            SettingType::Cidr | SettingType::HostCidr => {
+                check_range(name, value, kind == SettingType::HostCidr)
+                    .or_else(|| check_prefix(name, value, 1..=self.max_prefix.unwrap_or(30)))
+            }
+        }
+    }
+}
+
+fn is_duration(text: &str) -> bool {
+    let mut units = ["y", "w", "d", "h", "m", "s", "ms"].into_iter();
+    let (mut rest, mut positive) = (text, false);
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
+        let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
+        // `any` consumes the larger units, which enforces the order.
+        match number.parse::<u32>() {
+            Ok(number) if units.any(|known| known == unit) => positive |= number > 0,
+            _ => return false,
+        }
+        rest = tail;
+    }
+    positive
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::stack::Stack;
+
+    fn setting(yaml: &str) -> Setting {
+        serde_saphyr::from_str(&format!("{{description: A test., {yaml}}}")).expect("a setting")
+    }
+
+    #[test]
+    fn each_type_accepts_only_its_values() {
+        let cases = [
+            ("type: integer, min: 1, max: 9", json!([1, 9]), json!([0, 10, 1.5, "1"])),
+            ("type: port", json!([1, 65535]), json!([0, 65536, "80"])),
+            (
+                "type: duration",
+                json!(["7d", "1h30m", "1y2w", "5ms"]),
+                json!(["", "7", 7, "0d", "30m1h", "1d1d", "1.5h", "d", "7d --flag", "forever"]),
+            ),
+            (
+                "type: cidr, maxPrefix: 24",
+                json!(["10.0.0.0/8", "192.168.1.0/24"]),
+                json!([
+                    "banana",
+                    "10.0.0.0",
+                    "10.0.0.1/8",
+                    "10.0.0.0/25",
+                    "010.0.0.0/8",
+                    "0.0.0.0/0",
+                    "fd00::/64"
+                ]),
+            ),
+            (
+                "type: hostCidr",
+                json!(["172.26.0.1/24"]),
+                json!(["172.26.0.0/24", "172.26.0.255/24", "172.26.0.1/32", "127.0.0.1/8"]),
+            ),
+            (
+                "type: ipList",
+                json!([[], ["192.0.2.1", "2001:db8::1"]]),
+                json!(["192.0.2.1", ["dns"], [1], ["127.0.0.1"], ["0.0.0.0"]]),
+            ),
+            ("containerRange: false", json!([3]), json!(["3", null])),
+        ];
+        for (declaration, valid, invalid) in cases {
+            let setting = setting(&format!("default: 1, {declaration}"));
+            for value in valid.as_array().expect("a list") {
+                assert_eq!(setting.check("x", value), None, "{declaration}: {value}");
+            }
+            for value in invalid.as_array().expect("a list") {
+                assert!(setting.check("x", value).is_some(), "{declaration}: {value}");
+            }
+        }
+    }
+
+    #[test]
+    fn inconsistent_declarations_are_errors() {
+        for yaml in ["default: 0, type: port", "default: a, min: 1", "default: a, containerRange: true"] {
+            assert_eq!(setting(yaml).declaration_errors("x").len(), 1, "{yaml}");
+        }
+    }
+
+    #[test]
+    fn every_setting_of_a_bundled_stack_has_a_type() {
+        for name in crate::stacks::NAMES {
+            let stack = Stack::read(&crate::stacks::files(name).expect("a stack")).expect("valid");
+            for (name, setting) in stack.components.values().flat_map(|component| &component.settings) {
+                assert!(setting.kind.is_some(), "add a `type` to the setting `{name}`");
+            }
+        }
+    }
+}

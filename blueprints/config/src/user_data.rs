@@ -1,0 +1,180 @@
+//! Boot data: what a new machine is told at its first boot, as cloud-init user-data.
+//!
+//! It holds one secret, the one-time join token. A node that the installer enrolls over SSH gets the token only to prove
+//! its host keys; all others also get what they need to fetch the agent from the depot and to join. JSON is YAML, so the
+//! document is made by a serializer and needs no quoting of our own.
+
+use std::collections::BTreeMap;
+
+use castrum_model::boot::{AGENT_UNIT_FILE, BOOT_FILE, BootConfig, LOGIN_USER, TOKEN_FILE};
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath};
+use castrum_model::resource::{MachineSpec, ResourceSeen};
+use castrum_model::trust::{HOST_KEY_PROOF_SCRIPT, JoinToken};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// The text of the agent's systemd unit.
+pub const AGENT_UNIT: &str = include_str!("user_data/castrum-agent.service");
+
+/// The script that puts further disks where they belong.
+pub const DISKS_SCRIPT: &str = include_str!("user_data/disks.py");
+
+const FETCH_AGENT: &str = include_str!("user_data/fetch_agent.py");
+const HOST_KEYS_SCRIPT_FILE: &str = "/var/lib/castrum/host-keys.py";
+const FETCH_AGENT_FILE: &str = "/var/lib/castrum/fetch-agent.py";
+const DISKS_SCRIPT_FILE: &str = "/var/lib/castrum/disks.py";
+const DISKS_FILE: &str = "/var/lib/castrum/disks.json";
+
+/// A volume, and where the machine mounts it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootDisk {
+    /// The place's own id of the volume.
+    pub volume: String,
+    /// An absolute path.
+    pub mount: String,
+}
+
+/// The volumes that a machine is given as further disks, as far as they exist. Places without volumes bring disks along.
+pub fn disks(
+    machine: &ResourcePath,
+    spec: &MachineSpec,
+    seen: &BTreeMap<ResourcePath, ResourceSeen>,
+) -> Vec<BootDisk> {
+    let path =
+        |name: &String| ResourcePath { kind: ResourceKind::Volume, name: name.clone(), ..machine.clone() };
+    let pairs = spec.attached.volumes.iter().zip(&spec.disks);
+    let disks = pairs.filter_map(|(name, disk)| {
+        let volume = seen.get(&path(name))?.id.clone();
+        Some(BootDisk { volume, mount: disk.mount.clone() })
+    });
+    disks.collect()
+}
+
+/// What user-data is made from.
+#[derive(Debug)]
+pub struct UserData<'a> {
+    /// The node.
+    pub node: &'a NodeName,
+    /// The public key lines that may log in.
+    pub authorized_keys: Vec<String>,
+    /// The node's token.
+    pub token: &'a JoinToken,
+    /// The volumes that it mounts.
+    pub disks: Vec<BootDisk>,
+    /// What a node needs that fetches the agent by itself; `None`: the installer brings it.
+    pub joins: Option<&'a BootConfig>,
+}
+
+/// Renders user-data (cloud-init's `#cloud-config`).
+pub fn user_data(input: &UserData<'_>) -> String {
+    let file =
+        |path: &str, mode: &str, text: &str| json!({ "path": path, "permissions": mode, "content": text });
+    let mut files = vec![
+        file(TOKEN_FILE, "0600", &input.token.expose()),
+        file(HOST_KEYS_SCRIPT_FILE, "0600", HOST_KEY_PROOF_SCRIPT),
+    ];
+    let mut commands = vec![json!(["python3", HOST_KEYS_SCRIPT_FILE, TOKEN_FILE])];
+    if !input.disks.is_empty() {
+        files.push(file(DISKS_SCRIPT_FILE, "0600", DISKS_SCRIPT));
+        files.push(file(DISKS_FILE, "0600", &json!(input.disks).to_string()));
+        commands.push(json!(["python3", DISKS_SCRIPT_FILE, DISKS_FILE]));
+    }
+    if let Some(boot) = input.joins {
+        files.push(file(BOOT_FILE, "0600", &boot.to_text()));
+        files.push(file(AGENT_UNIT_FILE, "0644", AGENT_UNIT));
+        files.push(file(FETCH_AGENT_FILE, "0600", FETCH_AGENT));
+        commands.push(json!(["python3", FETCH_AGENT_FILE, BOOT_FILE]));
+    }
+    let document = json!({
+        "hostname": input.node,
+        "preserve_hostname": false,
+        "manage_etc_hosts": "localhost",
+        // Skips the slow locale generation. The schema of cloud-init 22.4 (Debian 12) requires a string here.
+        "locale": "false",
+        "ssh_genkeytypes": ["ed25519"],
+        "ssh_pwauth": false,
+        "users": [{
+            "name": LOGIN_USER,
+            "gecos": "Castrum",
+            "shell": "/bin/bash",
+            "lock_passwd": true,
+            "sudo": "ALL=(ALL) NOPASSWD:ALL",
+            "ssh_authorized_keys": input.authorized_keys,
+        }],
+        "write_files": files,
+        "runcmd": commands,
+    });
+    format!("#cloud-config\n{document}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use castrum_model::boot::USER_DATA_LIMIT;
+    use castrum_model::manifest::Peer;
+    use castrum_model::names::{Digest, Role};
+
+    fn boot() -> BootConfig {
+        BootConfig {
+            format_version: BootConfig::FORMAT,
+            cluster: "0123456789ab".parse().expect("an id"),
+            node: "agents-1".parse().expect("a name"),
+            role: Role::Agent,
+            incarnation: 1,
+            expires: 2_000_000_000,
+            masters: (1..=7)
+                .map(|n| Peer {
+                    name: format!("masters-{n}").parse().expect("a name"),
+                    address: [10, 0, 0, n].into(),
+                })
+                .collect(),
+            ca: "x".repeat(900),
+            verify_key: "y".repeat(44),
+            agent: Some(Digest::of(b"agent")),
+            api_port: BootConfig::PORT,
+            former_cas: Vec::new(),
+            authorities: Vec::new(),
+            verify_keys: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn user_data_is_cloud_config_and_within_the_limit_of_every_cloud() {
+        let token = JoinToken::parse(&"ab".repeat(32)).expect("a token");
+        let (boot, node) = (boot(), "agents-1".parse().expect("a name"));
+        let keys = vec!["ssh-ed25519 AAAA".to_owned(); 8];
+        let disks = (1..=8).map(|number| BootDisk {
+            volume: format!("vol-{number:017x}"),
+            mount: format!("/srv/disk-{number}"),
+        });
+        let text = user_data(&UserData {
+            node: &node,
+            authorized_keys: keys,
+            token: &token,
+            disks: disks.collect(),
+            joins: Some(&boot),
+        });
+        let yaml: serde_json::Value = serde_saphyr::from_str(&text).expect("user-data is YAML");
+        assert_eq!(yaml["hostname"], "agents-1");
+        assert_eq!(yaml["locale"], "false", "cloud-init's schema rejects a boolean");
+        assert_eq!(yaml["write_files"].as_array().map(Vec::len), Some(7));
+        assert!(text.len() < USER_DATA_LIMIT, "{} bytes", text.len());
+    }
+
+    #[test]
+    fn a_node_that_the_installer_enrolls_is_told_nothing_but_its_token() {
+        let token = JoinToken::parse(&"ab".repeat(32)).expect("a token");
+        let node = "masters-1".parse().expect("a name");
+        let text = user_data(&UserData {
+            node: &node,
+            authorized_keys: Vec::new(),
+            token: &token,
+            disks: Vec::new(),
+            joins: None,
+        });
+        assert!(
+            !text.contains(DISKS_FILE) && !text.contains(BOOT_FILE) && !text.contains("BEGIN CERTIFICATE")
+        );
+        assert!(text.contains(&*token.expose()));
+    }
+}

@@ -1,0 +1,21 @@
+//! Types shared by the CLI, the node agent and the providers: names, resources, manifests, status and wire formats.
+//!
+//! This crate does no I/O and reads no clock. `blueprints/clippy.toml` enforces that.
+
+pub mod availability;
+pub mod boot;
+pub mod call;
+pub mod charter;
+pub mod diagnostic;
+pub mod keys;
+pub mod manifest;
+pub mod names;
+pub mod network;
+pub mod os;
+pub mod planted;
+pub mod preflight;
+pub mod resource;
+pub mod settings;
+pub mod status;
+pub mod trust;
+pub mod wire;

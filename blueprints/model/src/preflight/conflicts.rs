@@ -1,0 +1,75 @@
+//! Software on a machine that a component would break or take over.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Defines the shell function `find_conflicts`. It takes [`Sign`]s as arguments, and [`Conflict::found_in`] reads its output.
+pub const CONFLICTS_SCRIPT: &str = include_str!("conflicts.sh");
+
+/// Software that must not be on a machine before a component is installed there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Conflict {
+    /// The name of the software, for messages.
+    pub software: String,
+    /// Any one of these shows that the software is present.
+    pub signs: Vec<Sign>,
+    /// What the owner of the machine can do about it.
+    pub hint: String,
+}
+
+/// Evidence that software is present on a machine. Displayed as `KIND:NAME`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Sign {
+    /// A systemd unit that is active or enabled.
+    Unit(String),
+    /// The path of a Unix socket that a process has bound.
+    Socket(String),
+    /// A network interface.
+    Interface(String),
+    /// A user account that Castrum did not create.
+    Account(String),
+}
+
+impl Conflict {
+    /// An existing account with the name of the account that a component runs as.
+    pub fn with_account(account: &str) -> Self {
+        Self {
+            software: "another user".to_owned(),
+            signs: vec![Sign::Account(account.to_owned())],
+            hint: format!("use another machine, or rename or delete the account `{account}`"),
+        }
+    }
+
+    /// Describes the signs of this conflict in the `output` of [`CONFLICTS_SCRIPT`]; `None` if there are none.
+    pub fn found_in(&self, output: &str) -> Option<String> {
+        let is_found = |sign: &&Sign| output.lines().any(|line| line == format!("conflict {sign}"));
+        let found: Vec<String> = self.signs.iter().filter(is_found).map(Sign::describe).collect();
+        (!found.is_empty())
+            .then(|| format!("Castrum would conflict with {}: {}", self.software, found.join(", ")))
+    }
+}
+
+impl Sign {
+    fn describe(&self) -> String {
+        match self {
+            Self::Unit(name) => format!("unit `{name}` is active or enabled"),
+            Self::Socket(path) => format!("socket `{path}` is in use"),
+            Self::Interface(name) => format!("network interface `{name}` exists"),
+            Self::Account(name) => format!("account `{name}` exists"),
+        }
+    }
+}
+
+impl fmt::Display for Sign {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unit(name) => write!(f, "unit:{name}"),
+            Self::Socket(path) => write!(f, "socket:{path}"),
+            Self::Interface(name) => write!(f, "interface:{name}"),
+            Self::Account(name) => write!(f, "account:{name}"),
+        }
+    }
+}

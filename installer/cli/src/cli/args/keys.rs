@@ -1,0 +1,93 @@
+//! Arguments of `keys` and `admin-cert`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+use super::BlueprintOption;
+
+/// `keys`.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct Keys {
+    /// What else to do than to list them.
+    #[command(subcommand)]
+    pub command: Option<KeysCommand>,
+    /// Which blueprint.
+    #[command(flatten)]
+    pub blueprint: BlueprintOption,
+}
+
+/// `keys` with a further word.
+#[derive(Debug, Subcommand)]
+pub enum KeysCommand {
+    /// Put new keys in the place of all that there are, while everything runs
+    Rotate(KeysRotate),
+    /// Seal the keyring and later backups with another passphrase or key
+    ///
+    /// The new passphrase is taken from `CASTRUM_KEYRING_NEW_PASSPHRASE`, or from the file that
+    /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE` names; without either, a new key is drawn.
+    Reseal(KeysReseal),
+}
+
+/// `keys rotate`.
+#[derive(Debug, Args)]
+pub struct KeysRotate {
+    /// Which blueprint.
+    #[command(flatten)]
+    pub blueprint: BlueprintOption,
+    /// Do not ask
+    #[arg(short, long, visible_alias = "auto-approve")]
+    pub yes: bool,
+}
+
+/// `keys reseal`.
+#[derive(Debug, Args)]
+pub struct KeysReseal {
+    /// Which blueprint.
+    #[command(flatten)]
+    pub blueprint: BlueprintOption,
+    /// Do not ask
+    #[arg(short, long, visible_alias = "auto-approve")]
+    pub yes: bool,
+}
+
+impl Keys {
+    /// The blueprint, whatever is done.
+    pub fn file(&self) -> &std::path::Path {
+        match &self.command {
+            None => &self.blueprint.file,
+            Some(KeysCommand::Rotate(args)) => &args.blueprint.file,
+            Some(KeysCommand::Reseal(args)) => &args.blueprint.file,
+        }
+    }
+}
+
+/// `admin-cert`.
+#[derive(Debug, Args)]
+pub struct AdminCert {
+    /// Directory for admin.crt, admin.key and ca.crt; existing files are replaced
+    #[arg(long, value_name = "DIR")]
+    pub out: PathBuf,
+    /// Name of the person, used as the certificate's common name
+    #[arg(long, value_name = "NAME", default_value = "admin", value_parser = parse_user)]
+    pub user: String,
+    /// Lifetime, such as 30m or 8h; at most 24h, because a certificate cannot be revoked
+    #[arg(long, value_name = "DURATION", default_value = "8h", value_parser = parse_ttl)]
+    pub ttl: u32,
+    /// Which blueprint.
+    #[command(flatten)]
+    pub blueprint: BlueprintOption,
+}
+
+/// A common name has at most 64 characters (RFC 5280, appendix A.1).
+fn parse_user(text: &str) -> Result<String, &'static str> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "._-@+".contains(c);
+    let valid = (1..=64).contains(&text.len()) && text.chars().all(allowed);
+    valid.then(|| text.to_owned()).ok_or("use 1 to 64 letters, digits or characters of `._-@+`")
+}
+
+fn parse_ttl(text: &str) -> Result<u32, &'static str> {
+    let seconds = castrum_config::document::seconds(text).filter(|seconds| *seconds > 0);
+    seconds.ok_or("use a duration from 1s to 24h, such as `30m` or `8h`")
+}

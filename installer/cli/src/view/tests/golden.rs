@@ -1,0 +1,319 @@
+//! The small cluster, word by word.
+
+use std::fmt::Write as _;
+
+use castrum_model::diagnostic::Severity;
+use castrum_model::keys::{Keys, NodeKeys};
+use castrum_model::names::Timestamp;
+use castrum_model::preflight::{self, Lack, Report};
+use castrum_planner::plan::{Action, Area, Debt, Plan, Proof, Step, forecast};
+use insta::assert_snapshot;
+
+use super::timelines::apply_events;
+use super::world::{NOW, blank, node, opts, settle, small};
+use crate::view::Opts;
+use crate::view::change_view::Changes;
+use crate::view::events_view::{EventFilter, events_ndjson, events_text};
+use crate::view::finish_view::{Finish, destroyed_text, finish_text};
+use crate::view::get_view::{Filter, Subject, get_json, get_text};
+use crate::view::graph_view::{GraphFormat, graph_text};
+use crate::view::plan_view::{plan_json, plan_text};
+use crate::view::preflight_view::{SiteLack, is_clear, preflight_json, preflight_text};
+use crate::view::status_view::{node_json, node_text, status_json, status_text};
+use crate::view::style::{json_text, yaml};
+use crate::view::wait_gate::Gate;
+use crate::view::wait_view::{Question, waits_json, waits_text};
+
+const GROUPS: &[(&str, &str, u32)] =
+    &[("masters", "master", 3), ("agents", "agent", 2), ("public", "public-agent", 1)];
+
+#[test]
+fn a_first_plan() {
+    let mut case = blank(GROUPS);
+    case.desired = case.desired.with_founders(std::collections::BTreeMap::new());
+    let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
+    assert_snapshot!(plan_text(
+        (&forecast, Changes::default(), &Proof::default()),
+        &case.observed,
+        &opts(100)
+    ));
+    let json = plan_json((&forecast, Changes::default(), &Proof::default()), &case.observed);
+    assert_eq!(json["summary"]["make"], 8);
+    assert_snapshot!("a_first_plan_in_numbers", json_text(&json["summary"]));
+}
+
+#[test]
+fn a_plan_with_trouble() {
+    let case = small();
+    let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
+    assert_snapshot!(plan_text(
+        (&forecast, Changes::default(), &Proof::default()),
+        &case.observed,
+        &opts(100)
+    ));
+}
+
+#[test]
+fn status() {
+    let case = small();
+    assert_snapshot!(status_text(&case.world(), &opts(110)));
+    assert_snapshot!("status_narrow", status_text(&case.world(), &opts(40)));
+    assert_snapshot!("status_json", json_text(&status_json(&case.world(), NOW)));
+}
+
+#[test]
+fn waits() {
+    let case = small();
+    let of = |about, run| Question { about, blueprint: "c.yaml", run };
+    let all = waits_text(&case.world(), of(None, true), &opts(110));
+    let narrow = waits_text(&case.world(), of(Some("public-1"), true), &opts(50));
+    let none = waits_text(&case.world(), of(Some("agents-1"), true), &opts(110));
+    assert_snapshot!(format!("{all}== public-1\n{narrow}== agents-1\n{none}"));
+    assert_snapshot!("waits_json", json_text(&waits_json(&case.world(), of(None, true), NOW)));
+    let by_component = waits_json(&case.world(), of(Some("edge"), true), NOW);
+    assert_eq!(by_component["waits"].as_array().map(Vec::len), Some(1));
+}
+
+#[test]
+fn where_no_run_is_going_on_an_apply_is_needed() {
+    let mut case = small();
+    let of = |about| Question { about, blueprint: "c.yaml", run: false };
+    let waits = waits_text(&case.world(), of(None), &opts(110));
+    let action = Action::EndReplacement { node: node("agents-1") };
+    case.plan.steps = vec![Step { id: "end replacement of agents-1".into(), action, reason: String::new() }];
+    let due = waits_text(&case.world(), of(Some("agents-1")), &opts(110));
+    assert_snapshot!(format!("{waits}== agents-1\n{due}"));
+    let json = waits_json(&case.world(), of(None), NOW);
+    let needed: Vec<_> = json["waits"].as_array().unwrap().iter().map(|wait| &wait["needs_apply"]).collect();
+    assert_eq!(
+        (&json["steps"], &json["run"], needed),
+        (&1.into(), &false.into(), vec![&false.into(), &true.into()])
+    );
+}
+
+#[test]
+fn one_node() {
+    let case = small();
+    assert_snapshot!(node_text(&case.world(), &node("public-1"), &opts(110)).unwrap());
+    assert_snapshot!("one_frozen_node", node_text(&case.world(), &node("agents-2"), &opts(110)).unwrap());
+    assert!(node_text(&case.world(), &node("agents-3"), &opts(110)).is_none());
+    assert_eq!(node_json(&case.world(), &node("public-1"), NOW).unwrap()["healthy"], false);
+    assert!(node_json(&case.world(), &node("agents-3"), NOW).is_none());
+}
+
+#[test]
+fn every_list() {
+    let case = small();
+    let mut text = String::new();
+    for subject in Subject::ALL {
+        let list = get_text(subject, &case.world(), &Filter::default(), &opts(120));
+        let _ = write!(text, "== {subject}\n{list}");
+    }
+    assert_snapshot!(text);
+}
+
+#[test]
+fn lists_of_some_nodes() {
+    let case = small();
+    let agents = Filter { role: Some(castrum_model::names::Role::Agent), ..Filter::default() };
+    let nowhere = Filter { site: Some("there".parse().unwrap()), ..Filter::default() };
+    let public = Filter { group: Some("public".parse().unwrap()), ..Filter::default() };
+    let mut text = String::new();
+    for (name, filter) in [("agents", &agents), ("public", &public), ("nowhere", &nowhere)] {
+        for subject in Subject::ALL {
+            let list = get_text(subject, &case.world(), filter, &opts(120));
+            let _ = write!(text, "== {subject} of {name}\n{list}");
+        }
+    }
+    assert_snapshot!(text);
+    assert_snapshot!("lists_yaml", yaml(&get_json(Subject::Firewall, &case.world(), &public, NOW)));
+}
+
+#[test]
+fn events() {
+    let events = apply_events();
+    assert_snapshot!(events_text(&events, &EventFilter::default(), &opts(100)));
+    let of_node = EventFilter { node: Some(node("agents-1")), ..EventFilter::default() };
+    assert_snapshot!("events_of_a_node", events_text(&events, &of_node, &opts(100)));
+    let failed = EventFilter { kind: Some("step-failed".to_owned()), ..EventFilter::default() };
+    assert_eq!(events_ndjson(&events, &failed).lines().count(), 1);
+    let other = EventFilter { run: Some("none".to_owned()), ..EventFilter::default() };
+    assert_eq!(events_text(&events, &other, &opts(100)), "");
+}
+
+#[test]
+fn graphs() {
+    let case = small();
+    for (name, format) in [
+        ("dot", GraphFormat::Dot),
+        ("mermaid", GraphFormat::Mermaid),
+        ("svg", GraphFormat::Svg),
+        ("json", GraphFormat::Json),
+    ] {
+        assert_snapshot!(format!("graph_{name}"), graph_text(&case.desired, &case.stack, format));
+    }
+}
+
+#[test]
+fn the_end_of_an_apply() {
+    let mut case = small();
+    case.plan.debt.push(Debt {
+        subject: "agent of public-1".to_owned(),
+        reason: "bd4b852dc9a1 is given up on public-1: it does not start".to_owned(),
+        since: Timestamp(NOW.0 - 90_000),
+        area: Area::Platform,
+    });
+    let events = apply_events();
+    let finish =
+        Finish { world: case.world(), events: &events, blueprint: "my clusters/demo.yaml", code: 30 };
+    assert_snapshot!(finish_text(&finish, &opts(110)));
+    case = blank(GROUPS);
+    settle(&mut case);
+    let finish = Finish { world: case.world(), events: &[], blueprint: "cluster.yaml", code: 0 };
+    assert_snapshot!("the_good_end_of_an_apply", finish_text(&finish, &opts(110)));
+}
+
+#[test]
+fn a_destroy() {
+    let case = small();
+    let done = destroyed_text(&Plan::default(), &case.desired.name, 0, &opts(100));
+    let left = destroyed_text(&small().plan, &case.desired.name, 30, &opts(100));
+    assert_snapshot!("a_destroy_that_ended", format!("{done}---\n{left}"));
+}
+
+#[test]
+fn colour_is_all_that_colour_adds() {
+    let case = small();
+    let plain = status_text(&case.world(), &opts(110));
+    let coloured = status_text(&case.world(), &crate::view::Opts { color: true, ..opts(110) });
+    assert!(coloured.contains("\u{1b}[31m"));
+    let mut stripped = coloured;
+    for code in ["0", "1", "2", "31", "32", "33", "36"] {
+        stripped = stripped.replace(&format!("\u{1b}[{code}m"), "");
+    }
+    assert_eq!(stripped, plain);
+}
+
+#[test]
+fn nothing_known_is_no_trouble() {
+    let mut case = blank(GROUPS);
+    case.desired.nodes = std::sync::Arc::default();
+    case.desired.resources = std::sync::Arc::default();
+    case.stack.components.clear();
+    case.lock.components.clear();
+    case.observed = castrum_planner::observed::Observed::default();
+    let world = case.world();
+    let mut text = status_text(&world, &opts(100));
+    for subject in Subject::ALL {
+        text += &get_text(subject, &world, &Filter::default(), &opts(100));
+        assert!(get_json(subject, &world, &Filter::default(), NOW)["items"].is_array());
+    }
+    text += &finish_text(&Finish { world, events: &[], blueprint: "cluster.yaml", code: 0 }, &opts(100));
+    text += &graph_text(&case.desired, &case.stack, GraphFormat::Dot);
+    assert!(graph_text(&case.desired, &case.stack, GraphFormat::Svg).ends_with("</svg>\n"));
+    assert!(!Gate::Healthy.evaluate(&case.desired, &case.observed, NOW).open);
+    assert_snapshot!(text);
+}
+
+#[test]
+fn certificates_that_end_soon_are_said() {
+    let mut case = small();
+    let year = 365 * 86_400_000;
+    for (days, wanted) in [(31, ""), (29, "ends in 29d"), (1, "ends in 1d 0h"), (0, "has ended")] {
+        let now = Timestamp(NOW.0 - 600_000 + year - days * 86_400_000);
+        let said = status_text(&case.world(), &Opts { now, ..opts(110) });
+        assert_eq!(said.contains("Certificates"), !wanted.is_empty(), "{said}");
+        assert!(said.contains(wanted), "{said}");
+        let json = status_json(&case.world(), now);
+        let expiry = &json["nodes"][0]["certificates"]["components"]["expiry"];
+        assert_eq!(
+            *expiry,
+            if wanted.is_empty() {
+                "far"
+            } else if days > 0 {
+                "near"
+            } else {
+                "past"
+            }
+        );
+    }
+    case.observed.nodes.clear();
+    assert!(!status_text(&case.world(), &opts(110)).contains("Certificates"));
+    // Nobody hears an agent whose certificate has ended, and the keyring knows.
+    let (certificate, until) = (None, Timestamp(NOW.0 - 1));
+    let ended = NodeKeys {
+        certificate,
+        issued: Timestamp(0),
+        until,
+        current: true,
+        after_end: false,
+        renewable: true,
+    };
+    let keys = Keys { nodes: [(node("agents-1"), ended)].into(), ..Keys::default() };
+    case.desired = case.desired.with_keys(keys);
+    assert_snapshot!("status_with_an_ended_certificate", status_text(&case.world(), &opts(110)));
+}
+
+#[test]
+fn preflight() {
+    let mut case = small();
+    let lack = |subject, severity, said: &str, remedy: &str| Lack {
+        subject,
+        severity,
+        said: said.to_owned(),
+        remedy: remedy.to_owned(),
+        peer: None,
+    };
+    let held = "port 9090/tcp, which metrics will listen on, is held by `python3` (pid 7)";
+    let ports = lack(
+        preflight::Subject::Ports,
+        Severity::Error,
+        held,
+        "stop that program, or let it listen on another port",
+    );
+    let memory = lack(
+        preflight::Subject::Memory,
+        Severity::Warning,
+        "it has 900 MiB of memory",
+        "give the machine more memory",
+    );
+    for (name, lacks, holds) in [
+        ("masters-1", vec![ports, memory.clone()], true),
+        ("masters-2", vec![memory], false),
+        ("agents-1", vec![], false),
+    ] {
+        let of = case.desired.preflight[&case.desired.nodes[&node(name)].role].of.clone();
+        let heard = case.observed.nodes.get_mut(&node(name)).unwrap().heard.as_mut().unwrap();
+        let at = Timestamp(heard.status.at.0 - 3_000);
+        let report = Report { of, at, attempt: 4, lacks, holds };
+        std::sync::Arc::make_mut(&mut heard.status).preflight = Some(report);
+    }
+    let site = SiteLack {
+        site: "here".into(),
+        said: "no `/dev/kvm`".into(),
+        remedy: Some("load the module".into()),
+    };
+    assert_snapshot!(preflight_text(&case.world(), &[site], None, &opts(100)));
+    let json = preflight_json(&case.world(), &[], Some(&node("masters-1")), NOW);
+    assert_snapshot!("preflight_json", json_text(&json));
+    assert!(!is_clear(&case.world(), &[], None) && is_clear(&case.world(), &[], Some(&node("masters-2"))));
+}
+
+#[test]
+fn of_a_cluster_that_is_there_a_node_that_was_never_asked_is_not_clear_and_says_why() {
+    let mut case = blank(GROUPS);
+    assert!(is_clear(&case.world(), &[], None), "there is no cluster yet");
+    settle(&mut case);
+    assert!(is_clear(&case.world(), &[], None), "what runs there was taken");
+    case.observed.nodes.remove(&node("agents-2"));
+    case.observed.gone(&case.desired.nodes[&node("public-1")].machine);
+    case.observed.nodes.remove(&node("public-1"));
+    for (name, said) in [("agents-2", "never heard"), ("public-1", "no machine")] {
+        let name = node(name);
+        assert!(!is_clear(&case.world(), &[], Some(&name)));
+        let json = preflight_json(&case.world(), &[], Some(&name), NOW);
+        assert!(json["nodes"][0]["unmeasured"]["said"].as_str().unwrap().contains(said), "{json:#}");
+        assert!(preflight_text(&case.world(), &[], Some(&name), &opts(100)).contains(said));
+    }
+    assert!(is_clear(&case.world(), &[], Some(&node("agents-1"))));
+}

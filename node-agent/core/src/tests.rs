@@ -1,0 +1,509 @@
+//! Decisions are held to their promises: by a few stories, and over random lives of a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use castrum_model::manifest::{
+    Assertion, Blob, Check, ComponentManifest, FolderManifest, Manifest, MembershipManifest, RestoreManifest,
+};
+use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
+use castrum_model::status::{CheckResult, Phase, Verdict};
+
+use super::*;
+
+const NOW: Timestamp = Timestamp(1_000_000);
+
+fn name(text: &str) -> ComponentName {
+    text.parse().expect("a name")
+}
+
+/// A component whose process reads `version`.
+fn component(text: &str, wave: u32, requires: &[&str], version: u32) -> ComponentManifest {
+    let digest = Digest::of(format!("{text} {version}").as_bytes());
+    ComponentManifest {
+        name: name(text),
+        wave,
+        requires: requires.iter().map(|r| name(r)).collect(),
+        bundle: Some(Blob { digest, size: 10 }),
+        account: Some(text.to_owned()),
+        folders: vec![FolderManifest {
+            path: format!("/var/lib/{text}"),
+            owner: text.to_owned(),
+            mode: 0o750,
+        }],
+        config: BTreeMap::from([("a.conf".to_owned(), format!("version = {version}"))]),
+        reload: std::collections::BTreeSet::new(),
+        first: std::collections::BTreeMap::new(),
+        unit: Some(format!("[Service]\nExecStart=/opt/castrum/active/{text}/store/run\n")),
+        membership: None,
+        facts: BTreeMap::new(),
+        checks: vec![check("answers", 10)],
+        restore: None,
+        availability: None,
+        credentials: None,
+        digest: Digest::of(b""),
+        digests: castrum_model::manifest::Digests::default(),
+    }
+}
+
+fn check(text: &str, every: u32) -> Check {
+    Check {
+        name: text.to_owned(),
+        description: "it answers".to_owned(),
+        assert: Assertion::Tcp("127.0.0.1:1".to_owned()),
+        every,
+        timeout: 5,
+        for_changes: false,
+    }
+}
+
+fn membership(founding: u64) -> MembershipManifest {
+    let member = Assertion::Tcp("127.0.0.1:1".to_owned());
+    let (calls, leave, ports) = (Vec::new(), Vec::new(), BTreeSet::new());
+    MembershipManifest { member, calls, facts_from: None, founding, leave, ports }
+}
+
+fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> Manifest {
+    Manifest {
+        format_version: 1,
+        cluster: "0123456789ab".parse().expect("an id"),
+        cluster_name: "demo".parse().expect("a name"),
+        node: "agents-1".parse().expect("a name"),
+        role,
+        generation,
+        content: Digest::of(b""),
+        agent: Blob { digest: Digest::of(b"agent"), size: 1 },
+        masters: Vec::new(),
+        preflight: None,
+        orders: std::collections::BTreeMap::new(),
+        recall: std::collections::BTreeMap::new(),
+        incarnation: None,
+        excused: BTreeSet::new(),
+        probation: None,
+        availability: castrum_model::availability::Availability::Active,
+        credentials: None,
+        components: components.into_iter().map(Arc::new).collect(),
+    }
+}
+
+fn pair(generation: u64) -> Manifest {
+    manifest(Role::Agent, generation, vec![component("base", 1, &[], 1), component("top", 2, &["base"], 1)])
+}
+
+fn ok() -> CheckResult {
+    CheckResult { verdict: Verdict::Ok, since: NOW, at: NOW, seen: "open".to_owned(), leads: false }
+}
+
+/// Gives every running process the results that a healthy one has, and remembers who was healthy.
+fn let_checks_pass(manifest: &Manifest, facts: &mut NodeFacts) {
+    for component in &manifest.components {
+        let Some(held) = facts.components.get_mut(&component.name) else { continue };
+        if component.unit.is_none() || held.unit.state == UnitState::Active {
+            held.checks = component.checks.iter().map(|c| (c.name.clone(), ok())).collect();
+        }
+    }
+    note_settled(manifest, facts);
+}
+
+fn note_settled(manifest: &Manifest, facts: &mut NodeFacts) {
+    for (name, progress) in decide(manifest, facts, NOW).phases {
+        let component = manifest.components.iter().find(|c| c.name == name);
+        if let (Phase::Healthy, Some(component)) = (progress.phase, component) {
+            facts.components.get_mut(&name).expect("a healthy component is held").settled =
+                Some(component.process_digest());
+            facts.attempts.retain(|attempt| attempt.action.component() != Some(&name));
+        }
+    }
+}
+
+/// Every action succeeds and every check passes, until nothing is due. The actions, round by round.
+fn converge(manifest: &Manifest, facts: &mut NodeFacts) -> Vec<Vec<Action>> {
+    facts.attempts.clear();
+    let mut rounds = Vec::new();
+    for _ in 0..40 {
+        let decision = decide(manifest, facts, NOW);
+        for action in &decision.actions {
+            apply(manifest, facts, action);
+        }
+        let idle = decision.actions.is_empty();
+        let_checks_pass(manifest, facts);
+        if idle && decide(manifest, facts, NOW).actions.is_empty() {
+            return rounds;
+        }
+        rounds.push(decision.actions);
+    }
+    panic!("no end after 40 rounds: {rounds:#?}");
+}
+
+fn words(rounds: &[Vec<Action>]) -> Vec<String> {
+    let word = |a: &Action| match a.component() {
+        Some(component) => format!("{} {component}", a.as_str()),
+        None => a.as_str().to_owned(),
+    };
+    rounds.iter().map(|round| round.iter().map(word).collect::<Vec<_>>().join(", ")).collect()
+}
+
+fn phase(decision: &Decision, text: &str) -> Phase {
+    decision.phases[&name(text)].phase
+}
+
+#[test]
+fn an_empty_node_is_filled_in_boot_order() {
+    let mut facts = NodeFacts::default();
+    let rounds = converge(&pair(1), &mut facts);
+    assert_eq!(
+        words(&rounds),
+        [
+            "fetch base, configure base, account base, fetch top, configure top, account top",
+            "unpack base, folder base, unpack top, folder top",
+            "activate",
+            "reload",
+            "start base",
+            "start top",
+        ]
+    );
+}
+
+#[test]
+fn a_converged_node_is_left_alone() {
+    let mut facts = NodeFacts::default();
+    let _ = converge(&pair(1), &mut facts);
+    let decision = decide(&pair(1), &facts, NOW);
+    assert!(decision.actions.is_empty() && decision.wake_at.is_none(), "{decision:?}");
+    assert!(decision.phases.values().all(|p| p.phase == Phase::Healthy && p.note.is_none()), "{decision:?}");
+    assert_eq!(
+        words(&converge(&pair(2), &mut facts)),
+        Vec::<String>::new(),
+        "a generation alone changes nothing"
+    );
+}
+
+#[test]
+fn only_the_changed_process_is_restarted() {
+    let mut facts = NodeFacts::default();
+    let _ = converge(&pair(1), &mut facts);
+    let changed =
+        manifest(Role::Agent, 2, vec![component("base", 1, &[], 1), component("top", 2, &["base"], 2)]);
+    assert_eq!(
+        words(&converge(&changed, &mut facts)),
+        ["fetch top, configure top", "unpack top", "activate", "restart top", "collect"]
+    );
+}
+
+#[test]
+fn an_unchanged_component_stays_healthy_while_another_is_prepared() {
+    let mut facts = NodeFacts::default();
+    let _ = converge(&pair(1), &mut facts);
+    let changed =
+        manifest(Role::Agent, 2, vec![component("base", 1, &[], 1), component("top", 2, &["base"], 2)]);
+    let decision = decide(&changed, &facts, NOW);
+    assert_eq!((phase(&decision, "base"), phase(&decision, "top")), (Phase::Healthy, Phase::Fetching));
+}
+
+#[test]
+fn a_removed_component_is_stopped_in_reverse_order_and_forgotten() {
+    let mut facts = NodeFacts::default();
+    let _ = converge(&pair(1), &mut facts);
+    let rounds = converge(&manifest(Role::Agent, 2, Vec::new()), &mut facts);
+    assert_eq!(
+        words(&rounds),
+        ["stop top", "forget top", "stop base", "forget base", "activate", "reload", "collect"]
+    );
+    let Some(Action::Collect { blobs, .. }) = rounds.last().and_then(|round| round.first()) else {
+        panic!("the last action collects")
+    };
+    assert_eq!(blobs.len(), 2, "an agent keeps no blob that it does not need");
+    assert_eq!(facts.stores.len(), 2, "the set before is kept, so that going back is one switch");
+}
+
+#[test]
+fn a_master_keeps_blobs_for_others() {
+    let mut facts = NodeFacts::default();
+    let stray = Digest::of(b"for a public agent");
+    facts.blobs.insert(stray.clone());
+    let _ = converge(&manifest(Role::Master, 1, vec![component("base", 1, &[], 1)]), &mut facts);
+    assert!(facts.blobs.contains(&stray));
+}
+
+#[test]
+fn going_back_takes_the_set_that_is_still_there() {
+    let mut facts = NodeFacts::default();
+    let _ = converge(&pair(1), &mut facts);
+    let first = facts.active.clone();
+    let changed =
+        manifest(Role::Agent, 2, vec![component("base", 1, &[], 1), component("top", 2, &["base"], 2)]);
+    let _ = converge(&changed, &mut facts);
+    assert_ne!(facts.active, first);
+    assert_eq!(words(&converge(&pair(3), &mut facts)), ["activate", "restart top", "collect"]);
+    assert_eq!(facts.active, first);
+}
+
+#[test]
+fn a_dependent_waits_and_says_for_what() {
+    let mut facts = NodeFacts::default();
+    let pair = pair(1);
+    for _ in 0..5 {
+        for action in decide(&pair, &facts, NOW).actions {
+            apply(&pair, &mut facts, &action);
+        }
+    }
+    let refused = CheckResult { verdict: Verdict::Critical, seen: "connection refused".to_owned(), ..ok() };
+    let base = facts.components.get_mut(&name("base")).expect("base is held");
+    base.checks.insert("answers".to_owned(), refused);
+    let decision = decide(&pair, &facts, NOW);
+    assert!(decision.actions.is_empty());
+    let top = &decision.phases[&name("top")];
+    assert_eq!(top.phase, Phase::Waiting);
+    let note = top.note.as_deref().expect("a wait names its reason");
+    assert_eq!(note, "waits for `base`: settling: check `answers` is critical: connection refused");
+}
+
+#[test]
+fn a_failed_unit_is_started_again_later_and_later() {
+    let mut facts = NodeFacts::default();
+    let pair = pair(1);
+    let _ = converge(&pair, &mut facts);
+    let start = Action::Start { component: name("base"), process: pair.components[0].process_digest() };
+    facts.components.get_mut(&name("base")).expect("held").unit.state = UnitState::Failed;
+    let decision = decide(&pair, &facts, NOW);
+    assert_eq!(decision.actions, std::slice::from_ref(&start), "the first time at once");
+    assert_eq!(phase(&decision, "base"), Phase::Failing);
+    assert_eq!(phase(&decision, "top"), Phase::Healthy, "what runs on is not pulled down with it");
+    facts.attempts.push(Attempt {
+        action: start.clone(),
+        count: 3,
+        last: NOW,
+        error: Some("exit 1".to_owned()),
+    });
+    let decision = decide(&pair, &facts, NOW);
+    assert_eq!((decision.actions.len(), decision.wake_at), (0, Some(NOW.plus(800))));
+    assert_eq!(decision.phases[&name("base")].note.as_deref(), Some("exit 1"));
+    assert_eq!(decide(&pair, &facts, NOW.plus(800)).actions, [start]);
+}
+
+#[test]
+fn only_a_check_that_was_run_makes_it_failing() {
+    let mut facts = NodeFacts::default();
+    let pair = pair(1);
+    let _ = converge(&pair, &mut facts);
+    facts.components.get_mut(&name("base")).expect("held").checks.clear();
+    assert_eq!(
+        phase(&decide(&pair, &facts, NOW), "base"),
+        Phase::Settling,
+        "an agent that came back knows nothing yet"
+    );
+    let unknown = CheckResult { verdict: Verdict::Unknown, ..ok() };
+    facts.components.get_mut(&name("base")).expect("held").checks.insert("answers".to_owned(), unknown);
+    assert_eq!(phase(&decide(&pair, &facts, NOW), "base"), Phase::Failing);
+}
+
+#[test]
+fn what_comes_and_goes_is_not_healthy_in_between() {
+    let mut facts = NodeFacts::default();
+    let pair = pair(1);
+    let _ = converge(&pair, &mut facts);
+    let unit = &mut facts.components.get_mut(&name("base")).expect("held").unit;
+    (unit.restarts, unit.since) = (2, NOW);
+    let decision = decide(&pair, &facts, NOW.plus(2999));
+    assert_eq!((phase(&decision, "base"), decision.wake_at), (Phase::Failing, Some(NOW.plus(3000))));
+    assert_eq!(phase(&decide(&pair, &facts, NOW.plus(3000)), "base"), Phase::Healthy);
+
+    let mut bare = component("base", 1, &[], 1);
+    bare.checks.clear();
+    let manifest = manifest(Role::Agent, 2, vec![bare]);
+    let unit = &mut facts.components.get_mut(&name("base")).expect("held").unit;
+    (unit.restarts, unit.since) = (0, NOW);
+    assert_ne!(phase(&decide(&manifest, &facts, NOW.plus(999)), "base"), Phase::Healthy);
+}
+
+#[test]
+fn a_crash_loop_is_left_by_a_new_manifest() {
+    let mut facts = NodeFacts::default();
+    let _ = converge(&pair(1), &mut facts);
+    facts.components.get_mut(&name("base")).expect("held").unit.state = UnitState::Activating;
+    let mended =
+        manifest(Role::Agent, 2, vec![component("base", 1, &[], 2), component("top", 2, &["base"], 1)]);
+    assert!(words(&converge(&mended, &mut facts)).contains(&"restart base".to_owned()));
+}
+
+#[test]
+fn membership_comes_between_running_and_checks() {
+    let mut joiner = component("base", 1, &[], 1);
+    joiner.membership = Some(membership(0));
+    let manifest = manifest(Role::Agent, 1, vec![joiner]);
+    let mut facts = NodeFacts::default();
+    let rounds = words(&converge(&manifest, &mut facts));
+    assert_eq!(rounds.last().map(String::as_str), Some("join base"));
+    facts.components.get_mut(&name("base")).expect("held").unit.state = UnitState::Inactive;
+    assert_eq!(words(&converge(&manifest, &mut facts)), ["start base"], "a member does not join again");
+}
+
+#[test]
+fn a_component_without_a_process_waits_for_those_that_it_requires() {
+    let mut swarm = component("swarm", 2, &["base"], 1);
+    (swarm.unit, swarm.bundle, swarm.account) = (None, None, None);
+    (swarm.config, swarm.folders) = (BTreeMap::new(), Vec::new());
+    swarm.membership = Some(membership(0));
+    let manifest = manifest(Role::Agent, 1, vec![component("base", 1, &[], 1), swarm]);
+    let mut facts = NodeFacts::default();
+    let rounds = words(&converge(&manifest, &mut facts));
+    assert_eq!(rounds[rounds.len() - 2..], ["start base", "join swarm"]);
+    let base = facts.components.get_mut(&name("base")).expect("held");
+    base.checks.clear();
+    assert_eq!(phase(&decide(&manifest, &facts, NOW), "swarm"), Phase::Healthy, "base still runs");
+    facts.components.get_mut(&name("base")).expect("held").unit.state = UnitState::Inactive;
+    assert_eq!(phase(&decide(&manifest, &facts, NOW), "swarm"), Phase::Waiting);
+}
+
+#[test]
+fn a_silent_service_manager_is_not_an_empty_one() {
+    let mut facts = NodeFacts::default();
+    let pair = pair(1);
+    let _ = converge(&pair, &mut facts);
+    for held in facts.components.values_mut() {
+        held.unit.state = UnitState::Unknown;
+    }
+    let decision = decide(&pair, &facts, NOW);
+    assert!(decision.actions.is_empty(), "{decision:?}");
+    assert!(decision.phases.values().all(|p| p.phase != Phase::Healthy));
+}
+
+#[test]
+fn a_component_that_loses_its_unit_loses_its_process() {
+    let mut facts = NodeFacts::default();
+    let _ = converge(&pair(1), &mut facts);
+    let mut bare = component("top", 2, &["base"], 1);
+    bare.unit = None;
+    let manifest = manifest(Role::Agent, 2, vec![component("base", 1, &[], 1), bare]);
+    assert!(words(&converge(&manifest, &mut facts)).contains(&"stop top".to_owned()));
+}
+
+#[test]
+fn what_has_no_process_is_not_well_before_what_it_requires() {
+    let mut chain = vec![component("base", 1, &[], 1), component("mid", 2, &["base"], 1)];
+    chain[1].unit = None;
+    chain.push(component("top", 3, &["mid"], 1));
+    let (manifest, mut facts) = (manifest(Role::Agent, 1, chain), NodeFacts::default());
+    let _ = converge(&manifest, &mut facts);
+    for held in facts.components.values_mut() {
+        (held.unit.state, held.settled) = (UnitState::Inactive, None);
+    }
+    assert_eq!(words(&[decide(&manifest, &facts, NOW).actions]), ["start base"], "its checks are ok");
+}
+
+#[test]
+fn facts_and_actions_travel_as_json() {
+    let mut facts = NodeFacts::default();
+    let rounds = converge(&pair(1), &mut facts);
+    let text = serde_json::to_string(&(&facts, &rounds)).expect("facts are plain data");
+    let read: (NodeFacts, Vec<Vec<Action>>) = serde_json::from_str(&text).expect("the same again");
+    assert_eq!(read, (facts, rounds));
+}
+
+#[test]
+fn a_check_for_changes_says_nothing_of_health() {
+    let mut top = component("top", 1, &[], 1);
+    top.checks.push(Check { for_changes: true, ..check("alarms", 5) });
+    let manifest = manifest(Role::Master, 1, vec![top.clone()]);
+    let mut facts = NodeFacts::default();
+    converge(&manifest, &mut facts);
+    assert_eq!(phase(&decide(&manifest, &facts, NOW), "top"), Phase::Healthy);
+    for result in [None, Some(CheckResult { verdict: Verdict::Critical, ..ok() })] {
+        let checks = &mut facts.components.get_mut(&name("top")).expect("held").checks;
+        checks.remove("alarms");
+        checks.extend(result.map(|result| ("alarms".to_owned(), result)));
+        let decision = decide(&manifest, &facts, NOW);
+        assert_eq!(phase(&decision, "top"), Phase::Healthy);
+        assert!(decision.actions.is_empty(), "{decision:?}");
+    }
+}
+
+#[test]
+fn what_stands_on_a_process_that_was_started_is_asked_anew() {
+    let components = || {
+        let mut top = component("top", 3, &["middle"], 1);
+        top.unit = None;
+        vec![
+            component("base", 1, &[], 1),
+            component("middle", 2, &["base"], 1),
+            top,
+            component("other", 1, &[], 1),
+        ]
+    };
+    let before = manifest(Role::Agent, 1, components());
+    let mut facts = NodeFacts::default();
+    converge(&before, &mut facts);
+    let mut changed = components();
+    changed[0] = component("base", 1, &[], 2);
+    let after = manifest(Role::Agent, 2, changed);
+    while !facts.components[&name("base")].checks.is_empty() {
+        for action in decide(&after, &facts, NOW).actions {
+            apply(&after, &mut facts, &action);
+        }
+    }
+    let decision = decide(&after, &facts, NOW);
+    let phases = ["base", "middle", "top", "other"].map(|name| phase(&decision, name));
+    assert_eq!(phases, [Phase::Settling, Phase::Settling, Phase::Settling, Phase::Healthy]);
+}
+
+mod lives;
+
+/// The pair, of which the lower is to be restored.
+fn restoring(generation: u64, role: Role, id: Option<&str>) -> Manifest {
+    let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 8 };
+    let script = "lay it down".to_owned();
+    let restore = id.map(|id| RestoreManifest { id: id.to_owned(), snapshot, script });
+    let base = ComponentManifest { restore, ..component("base", 1, &[], 1) };
+    manifest(role, generation, vec![base, component("top", 2, &["base"], 1)])
+}
+
+#[test]
+fn data_is_replaced_once_while_its_process_does_not_run_and_the_snapshot_goes_afterwards() {
+    let has = |facts: &NodeFacts| facts.blobs.contains(&Digest::of(b"snapshot"));
+    for role in [Role::Master, Role::Agent] {
+        let mut facts = NodeFacts::default();
+        let _ = converge(&restoring(1, role, None), &mut facts);
+        let begun = restoring(2, role, Some("one"));
+        let rounds = words(&converge(&begun, &mut facts));
+        assert_eq!(rounds[..4], ["fetch base", "stop base", "restore base", "start base"], "{role}");
+        assert_eq!(words(&converge(&begun, &mut facts)), NONE, "once");
+        assert_eq!(has(&facts), role == Role::Master, "others fetch it from masters");
+        let _ = converge(&restoring(3, role, None), &mut facts);
+        assert_eq!(has(&facts), role == Role::Master, "a master drops it when no manifest names it any more");
+        facts.blobs.remove(&Digest::of(b"snapshot"));
+        let again = words(&converge(&restoring(4, role, Some("two")), &mut facts));
+        assert_eq!(again, rounds, "another restore is another one");
+    }
+}
+
+#[test]
+fn an_agent_that_dies_while_data_is_replaced_goes_on_there() {
+    let mut facts = NodeFacts::default();
+    let _ = converge(&restoring(1, Role::Master, None), &mut facts);
+    let begun = restoring(2, Role::Master, Some("one"));
+    facts.blobs.insert(Digest::of(b"snapshot"));
+    let unit = |facts: &mut NodeFacts, state| {
+        facts.components.get_mut(&name("base")).expect("held").unit.state = state;
+        decide(&begun, facts, NOW)
+    };
+    for (state, due) in [
+        (UnitState::Active, "stop base"),
+        (UnitState::Activating, "stop base"),
+        (UnitState::Deactivating, ""),
+        (UnitState::Unknown, ""),
+        (UnitState::Failed, "restore base"),
+        (UnitState::Inactive, "restore base"),
+    ] {
+        let decision = unit(&mut facts, state);
+        assert_eq!(words(std::slice::from_ref(&decision.actions)), [due], "{state:?}");
+        assert_eq!(phase(&decision, "base"), Phase::Starting, "{state:?}");
+    }
+}
+
+const NONE: [&str; 0] = [];
+
+mod digests;
+mod drains;
+mod members;
+mod probations;
+mod reloads;
