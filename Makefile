@@ -108,7 +108,7 @@ test-unit: lint
 	$(CARGO_TEST) -- --test-threads 4
 
 test-sim: lint
-	$(CARGO_TEST) --test worlds
+	$(CARGO_TEST) --test sim
 
 SMOKE := lifecycle:: existing::
 test-smoke: lint
@@ -127,7 +127,7 @@ test-scenarios: lint agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(SMOKE:%=--skip %) $(ONLY)
 
 test-soak-sim: lint
-	$(CARGO_TEST) --test worlds -- --ignored
+	$(CARGO_TEST) --test sim -- --ignored
 
 test-soak-aws: lint lint-aws
 	CASTRUM_ALL_POINTS=1 $(CARGO_TEST) --test aws -- --include-ignored --test-threads 3

@@ -25,4 +25,4 @@ groups:
 
 stack: { name: swarm }
 
-limits: { boot: 10m }
+timeouts: { boot: 10m }

@@ -41,7 +41,8 @@ stack:
   settings:
     prometheus: { retention: 7d }
 
-limits:
+rollout:
+  maxUnavailable: 20
+
+timeouts:
   boot: 10m
-  agentsAtOnce: 20
-  depotSeeds: 2

@@ -11,7 +11,7 @@ use castrum_tests::moto::{Peer, environment, plant, wrapped};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::life::assert_same;
+use crate::lifecycle::assert_same;
 
 /// The resources of the example.
 const RESOURCES: usize = 25;

@@ -10,7 +10,7 @@ use castrum_tests::cluster::site;
 use castrum_tests::moto::{Peer, provider, settings, wrapped};
 use serde_json::json;
 
-use crate::life::assert_same;
+use crate::lifecycle::assert_same;
 
 /// The newest Debian that the peer has (`images.json`).
 const IMAGE: &str = "ami-0c1e0a8e5d3f4b202";

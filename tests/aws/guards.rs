@@ -5,14 +5,15 @@ use std::fs;
 use castrum_config::stack::Class;
 use castrum_model::names::{ResourceKind, Role};
 use castrum_model::resource::{MachineSpec, ResourceSpec};
+use castrum_planner::plan::Progress;
 use castrum_provider::{FailureClass, Provider as _, Wanted};
 use castrum_tests::cluster::{site, small};
 use castrum_tests::moto::{Camp, Peer, provider, settings, wrapped};
 use serde_json::{Value, json};
 
 use crate::commands::Desk;
-use crate::life::{assert_nothing_to_do, assert_same, changes};
-use crate::replacing::{replaces, take_in};
+use crate::lifecycle::{assert_nothing_to_do, assert_same, changes};
+use crate::replacement::{replaces, take_in};
 
 const CLUSTER: &str = "0123456789ab";
 const IMAGE: &str = "ami-0c1e0a8e5d3f4b202";
@@ -131,7 +132,7 @@ async fn copy_elb(peer: &Peer, kind: &str, name: &str, fields: &[(&str, &str)]) 
 
 async fn applied() -> Camp {
     let camp = Camp::new(Peer::start(), small(1)).await;
-    assert_eq!(camp.apply().await.0.progress, Some(castrum_planner::plan::Progress::Converged));
+    assert_eq!(camp.apply().await.0.progress, Some(Progress::Converged));
     camp
 }
 
@@ -146,7 +147,7 @@ async fn copies_with_our_tags_survive_apply_and_destroy() {
     let copies = copy_everything(&camp.peer).await;
     assert_nothing_to_do(&camp).await;
     for (path, spec) in camp.desired().resources.iter() {
-        let wanted = Wanted { path: path.clone(), spec: spec.clone(), generation: 0, boot_data: None };
+        let wanted = Wanted { path: path.clone(), spec: spec.clone(), boot_data: None };
         camp.cloud.ensure(&wanted).await.unwrap();
     }
     assert_eq!(changes(&camp.peer.calls().await), [].into());
@@ -163,8 +164,7 @@ async fn copies_with_our_tags_survive_apply_and_destroy() {
 async fn a_duplicate_volume_is_announced_and_deleted_only_if_it_never_held_data() {
     let camp = Camp::new(Peer::start(), small(1)).await;
     let path = VOLUME.parse().unwrap();
-    let wanted =
-        Wanted { spec: camp.desired().resources[&path].clone(), path, generation: 0, boot_data: None };
+    let wanted = Wanted { spec: camp.desired().resources[&path].clone(), path, boot_data: None };
     let original = camp.cloud.ensure(&wanted).await.unwrap().seen.id;
     for incomplete in [true, false] {
         let duplicate = create(&camp.peer, "CreateVolume", &[("Size", "10"), ZONE], "volumeId").await;
@@ -177,6 +177,55 @@ async fn a_duplicate_volume_is_announced_and_deleted_only_if_it_never_held_data(
         assert_eq!(ensured, if incomplete { Ok(original.clone()) } else { Err(FailureClass::NotOurs) });
         assert_eq!(camp.peer.labelled(CLUSTER, VOLUME).await.len(), if incomplete { 1 } else { 2 });
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn duplicate_gateways_and_route_tables_are_in_the_plan_before_they_are_deleted() {
+    const NETWORK: &str = "here/network/nodes";
+    const PUBLIC: &str = "here/subnet/public-eu-central-1a";
+    const PRIVATE: &str = "here/subnet/private-eu-central-1a";
+    let camp = applied().await;
+    let peer = &camp.peer;
+    let original = async |path: &str, prefix: &str| {
+        peer.labelled(CLUSTER, path).await.into_iter().find(|id| id.starts_with(prefix)).unwrap()
+    };
+    let (vpc, subnet) = (original(NETWORK, "vpc-").await, original(PUBLIC, "subnet-").await);
+    let address = create(peer, "AllocateAddress", &[("Domain", "vpc")], "allocationId").await;
+    let (in_vpc, nat) =
+        ([("VpcId", vpc.as_str())], [("SubnetId", subnet.as_str()), ("AllocationId", &address)]);
+    for (path, action, fields, id) in [
+        (NETWORK, "CreateInternetGateway", &[][..], "internetGatewayId"),
+        (NETWORK, "CreateRouteTable", &in_vpc[..], "routeTableId"),
+        (PRIVATE, "CreateRouteTable", &in_vpc[..], "routeTableId"),
+        (PUBLIC, "CreateNatGateway", &nat[..], "natGatewayId"),
+    ] {
+        let duplicate = create(peer, action, fields, id).await;
+        copy_tags(peer, path, &duplicate).await;
+        tag(peer, &duplicate, "castrum-id", "pending").await;
+        let plan = camp.plan().await;
+        let is_announced =
+            |reason: &String| reason.contains(&duplicate) && reason.contains("will be deleted");
+        assert!(plan.values().any(is_announced), "{duplicate}: {plan:#?}");
+        peer.forget_calls().await;
+        assert_eq!(camp.apply().await.0.progress, Some(Progress::Converged));
+        // A single call, and nothing left to do afterwards: the duplicate was deleted and the original is intact.
+        assert_eq!(changes(&peer.calls().await), [(action.replace("Create", "Delete"), 1)].into());
+        assert_nothing_to_do(&camp).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_size_that_the_instance_type_overrides_keeps_the_instance() {
+    let mut camp = Camp::new(Peer::start(), small(1)).await;
+    set(&mut camp, "instanceType", json!({ "agent": "t3.large" })).await;
+    assert_eq!(camp.apply().await.0.progress, Some(Progress::Converged));
+    assert_eq!(take_in(&camp).await, []);
+    camp.cluster.blueprint.groups.get_mut("agents").unwrap().size.cpus = 16;
+    assert_eq!(take_in(&camp).await, [(Class::Live, vec!["agents-1".to_owned()])]);
+    camp.peer.forget_calls().await;
+    assert_eq!(camp.apply().await.0.progress, Some(Progress::Converged));
+    assert_eq!(changes(&camp.peer.calls().await), [("CreateTags".to_owned(), 1)].into());
+    assert_nothing_to_do(&camp).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,7 +251,8 @@ async fn the_identity_names_the_account_and_the_region() {
 async fn destroy_refuses_another_account_and_keeps_the_lock_file() {
     let desk = Desk::new();
     let site = json!({ "provider": "aws", "identity": "account 210987654321, region eu-central-1" });
-    let lock = json!({ "format_version": 1, "cluster": CLUSTER, "name": "demo", "sites": { "cloud": site } });
+    let pins = json!({ "cluster_id": CLUSTER, "cluster_name": "demo", "sites": { "cloud": site } });
+    let lock = json!({ "format_version": 2, "pins": pins });
     let (path, before) = (desk.folder.path().join("aws.castrum.lock"), desk.peer.account().await);
     fs::write(&path, lock.to_string()).unwrap();
     let (_, output) = desk.ends(24, "destroy aws.yaml --yes");

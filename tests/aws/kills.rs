@@ -7,8 +7,8 @@ use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::moto::{Camp, Peer, Stop};
 
-use crate::life::assert_same;
-use crate::points::all_points;
+use crate::kill_points::all_points;
+use crate::lifecycle::assert_same;
 
 const MOMENTS: [&str; 3] = ["effect", "before", "answer"];
 /// How many calls of a command are chosen to die at, evenly, and how many where all points are to be covered: what all of them

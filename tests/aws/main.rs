@@ -6,14 +6,14 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod api_faults;
 mod commands;
 mod conformance;
-mod gate;
 mod guards;
+mod kill_points;
 mod kills;
-mod life;
-mod points;
-mod replacing;
+mod lifecycle;
+mod partial_states;
+mod proxy;
+mod replacement;
 mod secrets;
-mod states;
-mod storms;

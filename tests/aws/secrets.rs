@@ -21,14 +21,14 @@ async fn secrets_are_said_nowhere() {
         ("RUST_LOG", "trace"),
     ];
     let program = wrapped(&camp.peer, folder.path(), &more);
-    let cloud = provider(&program, &camp.cluster.lock.cluster, &settings()).await.unwrap();
+    let cloud = provider(&program, &camp.cluster.lock.pins.cluster_id, &settings()).await.unwrap();
     let mut heard = Vec::new();
     // Some calls fail, so that failures are said too.
     camp.peer.faults(json!([{ "action": "*", "chance": 8, "code": "InternalError", "status": 500 }])).await;
-    for (path, spec) in crate::points::in_order(&camp.desired().resources) {
+    for (path, spec) in crate::kill_points::in_order(&camp.desired().resources) {
         let text = format!("#cloud-config\ntoken: {IN_BOOT_DATA}\n");
         let boot_data = (path.kind == ResourceKind::Machine).then(|| BootData::new(text));
-        let wanted = Wanted { path, spec, generation: 0, boot_data };
+        let wanted = Wanted { path, spec, boot_data };
         for _ in 0..200 {
             let answer = cloud.ensure(&wanted).await;
             heard.push(format!("{answer:?}"));

@@ -1,16 +1,16 @@
 //! What quorum stores hold, that of the swarm among them: taken off the nodes, refused when it was altered, and brought back on all masters together.
 
 use std::fs::File;
+use std::process::Command;
 use std::time::Duration;
 
-use castrum_engine::keyring::Sealer;
+use castrum_engine::backup::BackupWriter;
 use castrum_model::names::Digest;
 use castrum_planner::backup::Backup;
 use castrum_provider::PowerState;
-use ring::rand::SystemRandom;
 use serde_json::Value;
 
-use crate::ended::{certificates_end, says_of_its_swarm};
+use crate::expired_certificates::{certificates_end, says_of_its_swarm};
 use crate::full::work_is_done;
 use crate::world::{APPLY, Cut, LARGE, Ran, World, catch, of_step, until, whether};
 
@@ -21,7 +21,7 @@ const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 
 #[test]
 fn what_quorum_stores_hold_is_taken_off_the_nodes_and_brought_back() {
-    let world = World::new("backup", LARGE, "limits: { silence: 10s }\n");
+    let world = World::new("backup", LARGE, "timeouts: { heartbeat: 10s }\n");
     world.apply_well();
     work_is_done(&world);
     put(&world, "legion", "tenth");
@@ -35,6 +35,9 @@ fn what_quorum_stores_hold_is_taken_off_the_nodes_and_brought_back() {
     let path = world.dir().join(format!(".castrum/backups/{name}.castrum-backup"));
     let sealed = std::fs::read(&path).expect("the backup");
     assert!(!sealed.windows(6).any(|window| window == b"legion"), "it is in the clear");
+    let key = world.dir().join("config/castrum/keys").join(world.id().as_str());
+    let snapshot = Command::new("age").args(["-d", "-i"]).args([&key, &path]).output().expect("`age` runs");
+    assert_eq!(item["sha256"], Digest::of(&snapshot.stdout).as_str(), "`age` decrypts the backup");
     nothing_is_left(&world);
 
     put(&world, "legion", "ninth");
@@ -77,7 +80,7 @@ fn what_quorum_stores_hold_is_taken_off_the_nodes_and_brought_back() {
 
 #[test]
 fn a_swarm_whose_founder_is_lost_is_founded_by_another_master() {
-    let world = World::new("founder", LARGE, "limits: { silence: 10s }\n");
+    let world = World::new("founder", LARGE, "timeouts: { heartbeat: 10s }\n");
     world.apply_well();
     work_is_done(&world);
     world.inside("masters-1", SERVICES);
@@ -163,11 +166,9 @@ fn what_cannot_be_laid_down_is_begun(world: &World, like: &Value) {
     let about = Backup { name, size, sha256: Digest::of(bytes), ..about };
     let path = world.dir().join(format!(".castrum/backups/{}.castrum-backup", about.name));
     let out = File::create_new(&path).expect("a file");
-    let value = serde_json::to_value(&about).expect("JSON");
-    let mut sealer =
-        Sealer::begin(&world.keyring(), value, &SystemRandom::new(), (&path, out)).expect("a sealer");
-    sealer.write(bytes).expect("sealed");
-    sealer.finish().expect("whole");
+    let mut writer = BackupWriter::new(&world.keyring(), &about, &path, out).expect("a writer");
+    writer.write(bytes).expect("encrypted");
+    writer.finish().expect("complete");
     let restore = world.start(&["restore", &about.name, "--yes"]);
     until(APPLY, "its founder to fail", || {
         whether(world.statuses().values().any(|heard| says_of_its_swarm(heard, "the script failed")))

@@ -32,7 +32,7 @@ struct Told {
 
 #[test]
 fn a_service_answers_while_every_engine_that_may_run_it_is_restarted() {
-    let world = World::new("drain", GROUPS, "limits: { canary: 3s }\n");
+    let world = World::new("drain", GROUPS, "rollout: { minReady: 3s }\n");
     eprintln!("made in {:?}", world.apply_well().took);
     work_is_done(&world);
     let before = world.units();

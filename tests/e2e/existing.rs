@@ -14,7 +14,7 @@ fn machines_that_exist_become_a_cluster_and_are_given_back_as_they_were() {
     let machines = 1..=world.nodes().len();
     let before: Vec<_> = machines.clone().map(|number| settled(&ground, number)).collect();
 
-    world.edit("stack:", "limits: { boot: 10m, settle: 8m, silence: 2m }\nstack:");
+    world.edit("stack:", "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\nstack:");
     let made = world.apply_well();
     println!("healthy after {:?}", made.took);
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();

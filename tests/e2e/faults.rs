@@ -11,6 +11,7 @@ use castrum_model::manifest::Manifest;
 use castrum_model::names::NodeName;
 use castrum_planner::event::{Event, What};
 use castrum_planner::lock::Lock;
+use castrum_planner::plan::StepId;
 use castrum_provider::{PowerState, Publication};
 use castrum_tests::tell;
 
@@ -19,7 +20,7 @@ use crate::world::{APPLY, Cut, Followed, Ran, Running, Witness, World, block_on,
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("public", "public-agent", 2)];
 /// As long as a busy machine needs for a restart, and short enough to be waited for.
-const LIMITS: &str = "limits: { silence: 10s, settle: 20s, canary: 1s }\n";
+const LIMITS: &str = "rollout: { minReady: 1s }\ntimeouts: { heartbeat: 10s, ready: 20s }\n";
 /// A store that has lost who leads it has another leader within this time; one without a majority has none.
 const QUIET: Duration = Duration::from_secs(15);
 /// Whoever was cut off is well again within this time.
@@ -286,7 +287,7 @@ fill
 cp castrum.lock "$1/full.lock"; rm filled
 lines=$(wc -l <.castrum/journal.jsonl)
 "$0" apply --yes >"$1/filled" 2>&1 & run=$!
-until tail -n +$((lines + 1)) .castrum/journal.jsonl | grep -q '"step-done","id":"publish masters-'; do
+until tail -n +$((lines + 1)) .castrum/journal.jsonl | grep -q '"step-done","id":{"text":"publish masters-'; do
     kill -0 $run 2>/dev/null || break; sleep 0.1
 done
 fill
@@ -309,7 +310,6 @@ const MOMENTS: &[Moment] = &[
 
 /// The node of a group that an event tells to have been given its next manifest.
 fn given(event: &Event, group: &str) -> Option<String> {
-    let What::StepDone { id, .. } = &event.what else { return None };
-    let node = id.strip_prefix("publish ")?.split('@').next()?;
-    node.starts_with(group).then(|| node.to_owned())
+    let What::StepDone { id: StepId::Publish { node, .. }, .. } = &event.what else { return None };
+    node.as_str().starts_with(group).then(|| node.to_string())
 }

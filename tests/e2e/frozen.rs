@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use castrum_engine::project::Project;
+use castrum_engine::state::Project;
 use castrum_model::names::NodeName;
 use castrum_planner::event::What;
 use castrum_provider::PowerState;
@@ -11,8 +11,8 @@ use crate::world::{APPLY, LARGE, Running, World, of_step};
 
 /// All others must boot within the time that the frozen ones are waited for, which takes them half a minute on a busy machine.
 /// It is longer than the 90 s that systemd waits for what it has begun.
-const BOOT: &str = "limits: { boot: 92s }\n";
-const SILENCE: &str = "limits: { silence: 15s }\n";
+const BOOT: &str = "timeouts: { boot: 92s }\n";
+const SILENCE: &str = "timeouts: { heartbeat: 15s }\n";
 /// The exit code of a cluster that can be used, with something set aside.
 const PARTIAL: i32 = 30;
 
@@ -37,7 +37,7 @@ fn a_master_frozen_half_way_learns_what_was_published_meanwhile() {
     let mut apply = world.follow(&["apply", "--yes"]);
     apply.reach("the last founder", |event| of_step(event, "step-done", "found overlay"));
     let lock = Project::of(&world.blueprint()).read_lock().expect("a lock file").expect("it is there");
-    let founders: Vec<&str> = lock.founders.values().map(NodeName::as_str).collect();
+    let founders: Vec<&str> = lock.state.bootstrap_nodes().values().map(NodeName::as_str).collect();
     let mut masters = world.nodes().iter().filter(|node| node.starts_with("masters-"));
     let frozen =
         masters.rfind(|node| !founders.contains(&node.as_str())).expect("not all masters are founders");
@@ -74,5 +74,5 @@ fn debt_of(world: &World) -> Vec<(String, String)> {
     let Some(What::RunFinished { debt, .. }) = journal.last_run().last().map(|event| &event.what) else {
         panic!("the run did not say how it ended");
     };
-    debt.iter().map(|debt| (debt.subject.clone(), debt.reason.clone())).collect()
+    debt.iter().map(|debt| (debt.subject.to_string(), debt.reason.to_string())).collect()
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use castrum_provider::PowerState;
 
-use crate::canary::{Argv, Canary};
+use crate::secret_leaks::{Argv, Canary};
 use crate::world::{LARGE, Running, World, of_step, program};
 
 const SETTLE: Duration = Duration::from_mins(3);

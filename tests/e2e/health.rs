@@ -61,7 +61,7 @@ fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
     // Longer than this test waits for any command: only an early report ends a run in time.
     world.edit(
         "stack: { name: swarm }",
-        "limits: { boot: 30m, settle: 30m, silence: 5m }\nstack: { name: swarm }",
+        "timeouts: { boot: 30m, ready: 30m, heartbeat: 5m }\nstack: { name: swarm }",
     );
     refuses_a_host_with_docker(&world, &ground);
 

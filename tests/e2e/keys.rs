@@ -7,7 +7,7 @@ use castrum_model::names::Role;
 use ring::rand::SystemRandom;
 use serde_json::Value;
 
-use crate::ended::certificates_last;
+use crate::expired_certificates::certificates_last;
 use crate::recover::Lost;
 use crate::releases::{READER, lend_master_key, python, start_writing, stop_writing};
 use crate::world::{APPLY, Cut, World};
@@ -31,7 +31,7 @@ except OSError as error:
 
 #[test]
 fn keys_are_rotated_under_writes_and_nodes_come_back_after_their_certificates_have_ended() {
-    let world = World::new("keys", GROUPS, "limits: { canary: 1s }\n");
+    let world = World::new("keys", GROUPS, "rollout: { minReady: 1s }\n");
     eprintln!("made in {:?}", world.apply_well().took);
     certificates_last(&world);
     let old = Lost::aside(&world);
@@ -100,7 +100,7 @@ fn let_certificates_end(world: &World) {
         let identity =
             NodeIdentity { node: node.parse().expect("a name"), role, addresses: vec![world.address(node)] };
         let rng = SystemRandom::new();
-        let ended = keyring.update(&rng, |keyring| {
+        let ended = keyring.update(|keyring| {
             keyring.renew(&identity, now - 2 * 365 * 24 * 3600, &rng).map(|issued| issued.pem)
         });
         let ended = ended.map_err(|error: EnrolError| error.to_string()).expect("a certificate");

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use castrum_tests::tell;
 
 use crate::backup::{get, item_of, put, taken};
-use crate::fallback::is_tried_on_one_which_goes_back;
 use crate::full::work_is_done;
 use crate::killed::kill_when;
 use crate::members::{managers, members};
+use crate::rollback::is_tried_on_one_which_goes_back;
 use crate::world::{APPLY, LARGE, World, of_component, of_step, until};
 use crate::{access, health, user_data};
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 /// Long enough for a busy machine. No stage waits for one of these to expire.
-const LIMITS: &str = "limits: { boot: 10m, settle: 8m, silence: 2m }\n";
+const LIMITS: &str = "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\n";
 
 /// A named part of the test. Each stage starts from the cluster that the previous one left.
 type Stage = (&'static str, fn(&World));
@@ -29,6 +29,7 @@ const STAGES: &[Stage] = &[
     ("workload", work_is_done),
     ("agent key", access::assert_agent_key_opens_only_its_own_api),
     ("admin certificate", access::assert_admin_certificate_opens_the_router),
+    ("authorized keys", crate::recover::assert_authorized_keys_reach_existing_nodes),
     ("failed change", failed_change_rolls_back),
     ("change", change_survives_kill_9_and_restarts_only_its_component),
     ("replace", replaced_master_rejoins),

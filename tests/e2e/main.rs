@@ -5,29 +5,29 @@
 //! their names: a long one at the end would run alone.
 
 mod access;
+mod agent_update;
 mod backup;
-mod canary;
+mod concurrent_apply;
+mod decommission;
 mod drain;
-mod ended;
 mod existing;
-mod fallback;
+mod expired_certificates;
 mod faults;
 mod frozen;
 mod full;
 mod health;
 mod keys;
 mod killed;
-mod leaving;
 mod lifecycle;
 mod members;
 mod preflight;
 mod recover;
 mod releases;
-mod rogue;
 mod roles;
-mod succession;
+mod rollback;
+mod secret_leaks;
 mod team;
 mod trust;
-mod twice;
+mod unauthorized_node;
 mod user_data;
 mod world;

@@ -6,7 +6,7 @@ use crate::world::{APPLY, World, until};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 /// A member whose machine is gone is expelled when it has been silent for so long.
-const LIMITS: &str = "limits: { silence: 10s }\n";
+const LIMITS: &str = "timeouts: { heartbeat: 10s }\n";
 const ETCDCTL: &str = "env ETCDCTL_API=3 /opt/castrum/active/etcd/store/usr/bin/etcdctl \
      --cacert /var/lib/castrum/pki/ca.crt --cert /var/lib/castrum/pki/node.crt --key /var/lib/castrum/pki/node.key \
      --endpoints https://127.0.0.1:2379";

@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use castrum_engine::client::{ClientTls, Direct, MasterClient};
+use castrum_engine::keyring::trust::Trust;
 use castrum_engine::keyring::{KeyringFile, Unlock};
-use castrum_engine::link::{ClientTls, Direct, MasterClient};
-use castrum_engine::trust::Trust;
 use castrum_model::network::AGENT_PORT;
 use castrum_provider::PowerState;
 
@@ -258,4 +258,22 @@ impl Lost {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("private");
         ssh(world, node, &path, "true")
     }
+}
+
+/// Adds a key to `access.authorizedKeys` of a running cluster and removes it again. Neither change replaces a machine.
+pub fn assert_authorized_keys_reach_existing_nodes(world: &World) {
+    let (key, units) = (Key::new(), world.units());
+    let private = key.home.join(".ssh/id_ed25519");
+    let listed = format!("access: {{ authorizedKeys: [\"{}\"] }}\nstack:", key.public);
+    for (from, to, accepted) in [("stack:", listed.as_str(), true), (listed.as_str(), "stack:", false)] {
+        world.edit(from, to);
+        world.apply_well();
+        for node in ["masters-1", "agents-1"] {
+            crate::world::until(SETTLE, "sshd to follow `access.authorizedKeys`", || {
+                let logged_in = ssh(world, node, &private, "true");
+                if logged_in == accepted { Ok(()) } else { Err(format!("login to {node}: {logged_in}")) }
+            });
+        }
+    }
+    assert_eq!(world.units(), units, "a unit was restarted");
 }

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_engine::project::Project;
+use castrum_artifacts::atomic;
+use castrum_engine::state::Project;
 use castrum_model::names::Digest;
 
 use crate::world::{APPLY, Ran, World, catch, of_step, until, whether};
@@ -188,7 +189,7 @@ fn versions(world: &World, component: &str) -> BTreeSet<String> {
 /// The bundle of a component, as the lock file pins it.
 fn bundle(world: &World, component: &str) -> Digest {
     let lock = Project::of(&world.blueprint()).read_lock().expect("a lock file").expect("it is there");
-    lock.components[component].bundle.as_ref().expect("a bundle").digest.clone()
+    lock.pins.components[component].bundle.as_ref().expect("a bundle").digest.clone()
 }
 
 fn run(world: &World, verb: &[&str], components: &[&str]) -> Ran {
@@ -248,7 +249,7 @@ pub(super) fn python(world: &World, script: &str, arg: &str) -> String {
 pub(super) fn lend_master_key(world: &World, path: &str) {
     let pair = world.inside("masters-1", "cd /var/lib/castrum/pki && cat node.crt node.key");
     let path = world.root("agents-1").join(path.trim_start_matches('/'));
-    castrum_engine::project::write_whole(&path, pair.as_bytes(), 0o600).expect("written");
+    atomic::write(&path, pair.as_bytes(), 0o600).expect("written");
 }
 
 fn address(world: &World, node: &str) -> String {

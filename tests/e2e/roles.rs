@@ -9,7 +9,7 @@ const REFUSED: i32 = 24;
 
 #[test]
 fn a_private_agent_and_a_public_one_change_their_roles() {
-    let world = World::new("roles", SMALL, "limits: { canary: 1s }\n");
+    let world = World::new("roles", SMALL, "rollout: { minReady: 1s }\n");
     world.apply_well();
     assert_eq!(edge_of(&world, "public-1"), "ok");
     world.edit("public: { role: public-agent", "public: { role: agent");

@@ -73,7 +73,7 @@ fn pieces(peer: &Peer) -> usize {
 fn who_has_the_blueprint_and_nothing_else_brings_back_what_was_lost() {
     let peer = Peer::start();
     let place =
-        format!("place: \"s3://clusters/small\", endpoint: \"http://127.0.0.1:{}\", lease: 6s", peer.port);
+        format!("url: \"s3://clusters/small\", endpoint: \"http://127.0.0.1:{}\", lease: 6s", peer.port);
     let world = World::new("team", PAIR, &format!("state: {{ {place} }}\n"));
     let ada = Person::at(&world, world.dir().to_owned());
     ada.run(0, &["apply", "--yes"]);

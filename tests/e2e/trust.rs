@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use castrum_engine::trust::unix_seconds;
+use castrum_engine::keyring::trust::unix_seconds;
 use castrum_model::boot::BootConfig;
 use castrum_model::manifest::{Manifest, SignedManifest};
 use castrum_model::names::ComponentName;
 use castrum_provider::Publication;
-use ring::rand::SystemRandom;
 
-use crate::rogue::Rogue;
+use crate::unauthorized_node::Rogue;
 use crate::world::{APPLY, Running, SMALL, World, block_on, until, whether};
 
 const NODE: &str = "agents-1";
@@ -60,9 +59,8 @@ fn an_expired_token_is_refused(world: &World) {
     let now = unix_seconds();
     (boot.incarnation, boot.expires) = (boot.incarnation + 1, now + 1);
     let keyring = world.keyring_in(&copy);
-    let offered = keyring.update(&SystemRandom::new(), |keyring| {
-        keyring.offer_token(&boot.node, boot.incarnation, boot.expires, now)
-    });
+    let offered =
+        keyring.update(|keyring| keyring.offer_token(&boot.node, boot.incarnation, boot.expires, now));
     let rogue = Rogue::new(world, "expired", &boot, &offered.expect("a token").expose());
     sleep(Duration::from_secs(2));
     let asked = rogue.ask();
@@ -110,12 +108,12 @@ fn manifests_that_are_old_or_forged_are_refused(world: &World) {
 }
 
 fn a_corrupted_blob_is_not_unpacked(world: &World) {
-    let lock = castrum_engine::project::Project::of(&world.blueprint())
+    let lock = castrum_engine::state::Project::of(&world.blueprint())
         .read_lock()
         .expect("a lock file")
         .expect("it is there");
     let component: ComponentName = "node-exporter".parse().expect("a name");
-    let bundle = lock.components[&component].bundle.as_ref().expect("a bundle").digest.clone();
+    let bundle = lock.pins.components[&component].bundle.as_ref().expect("a bundle").digest.clone();
     let blob = format!("/var/lib/castrum/depot/{bundle}");
     for node in ["masters-1", "public-1"] {
         world.bend(node, &bundle);

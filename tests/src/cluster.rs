@@ -38,10 +38,11 @@ impl Cluster {
     pub fn new(stack: Stack) -> Self {
         let name = "demo".parse::<castrum_model::names::ClusterName>().expect("a name");
         let mut lock = Lock::new("0123456789ab".parse().expect("an id"), name.clone());
-        lock.agent = Some(blob("agent"));
+        lock.pins.agent = Some(blob("agent"));
         for (component, declared) in &stack.components {
             let bundle = declared.source.as_ref().map(|_| blob(component.as_str()));
-            lock.components
+            lock.pins
+                .components
                 .insert(component.clone(), LockedComponent { bundle, ..LockedComponent::default() });
         }
         let sim = Site { provider: "sim".to_owned(), settings: BTreeMap::new() };
@@ -138,7 +139,7 @@ pub fn blob(name: &str) -> Blob {
 
 /// Three masters, `agents` private agents and one public agent, on the stack of the tests.
 pub fn small(agents: u32) -> Cluster {
-    Cluster::new(crate::camp::stack())
+    Cluster::new(crate::stack::stack())
         .group("masters", Role::Master, 3)
         .group("agents", Role::Agent, agents)
         .group("edges", Role::PublicAgent, 1)

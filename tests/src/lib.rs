@@ -1,17 +1,18 @@
 //! Worlds, scenarios, end-to-end tests and benches.
 
-pub mod camp;
+pub mod assertions;
 pub mod clouds;
 pub mod cluster;
-pub mod gate;
-pub mod hunt;
-pub mod idle;
+pub mod fixture;
+pub mod footprint;
+pub mod harness;
+pub mod interceptor;
 pub mod keyring;
 pub mod makespan;
 pub mod moto;
-pub mod rig;
-pub mod sketch;
-pub mod verdict;
+pub mod simulation;
+pub mod stack;
+pub mod state;
 
 use std::io::Write as _;
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use castrum_config::stack::Stack;
 use castrum_model::names::Role;
 use castrum_planner::event::What;
-use castrum_planner::plan::Progress;
+use castrum_planner::plan::{Progress, StepId};
 use castrum_provider_sim::{Lane, Limit};
 
 use crate::clouds;
 use crate::cluster::Cluster;
-use crate::rig::{Rig, on_sim};
+use crate::harness::{Rig, on_sim};
 
 /// What making machines took; times in seconds of virtual time.
 #[derive(Debug, Clone, Copy, Default)]
@@ -59,7 +59,7 @@ pub fn measure(machines: u32, buckets: BTreeMap<Lane, Limit>) -> Makespan {
         let begun = rig.world.now();
         let (outcome, heard) = rig.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan.debt);
-        let made = |what: &What| matches!(what, What::StepDone { id, .. } if id.starts_with("ensure "));
+        let made = |what: &What| matches!(what, What::StepDone { id: StepId::Ensure { .. }, .. });
         let last = heard.all().into_iter().rfind(|event| made(&event.what)).expect("machines were made");
         #[expect(clippy::cast_precision_loss, reason = "milliseconds of some hours")]
         let taken = last.at.since(begun) as f64 / 1000.0;

@@ -2,11 +2,11 @@
 //! whose machines are there while their nodes are simulated.
 
 mod cluster;
+mod emulator;
 mod foreign;
-mod peer;
-mod twin;
+mod simulated_nodes;
 
 pub use cluster::{Camp, Left, environment, provider, settings, wrapped};
+pub use emulator::{ApiCall, Peer, Stood, Stop};
 pub use foreign::plant;
-pub use peer::{ApiCall, Peer, Stood, Stop};
-pub use twin::{Pairs, Twin};
+pub use simulated_nodes::{Pairs, Twin};

@@ -148,8 +148,6 @@ pub struct Limits {
     /// How many public agents must serve while others are changed; `None`: all but one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_minimum: Option<u32>,
-    /// How many masters the installer fills the depot of; all others fetch from those.
-    pub depot_seeds: u32,
 }
 
 impl Default for Limits {
@@ -162,7 +160,6 @@ impl Default for Limits {
             agents_at_once: 10,
             canary_seconds: 10,
             public_minimum: None,
-            depot_seeds: 1,
         }
     }
 }

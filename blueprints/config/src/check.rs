@@ -3,9 +3,9 @@
 //! All checks run, whatever the others found; a check that would build on a value that is missing or unusable stays
 //! silent, because that has been reported already. Only a document without any error becomes a [`Blueprint`].
 
+mod custom_checks;
 mod groups;
 mod machines;
-mod own;
 mod state;
 mod unsupported;
 
@@ -16,7 +16,7 @@ use castrum_model::names::Role;
 
 use crate::blueprint::{Blueprint, Site};
 use crate::document::path::{Step, show, steps};
-use crate::document::written::{Given, Written, WrittenGroup};
+use crate::document::raw::{Given, Written, WrittenGroup};
 use crate::document::{Code, Document, Findings, Found, Remark};
 
 /// How many nodes one cluster may have.
@@ -43,7 +43,7 @@ pub fn check(document: &Document) -> Result<Checked, Findings> {
         check.nodes();
         check.own_checks();
         check.preflight();
-        check.limits();
+        check.public_minimum();
         check.access();
         check.unsupported_access();
         check.state();
@@ -229,16 +229,6 @@ impl<'a> Check<'a> {
         }
     }
 
-    fn limits(&mut self) {
-        self.public_minimum();
-        let Some(masters) = self.total(|role| role == Role::Master) else { return };
-        let seeds = u64::from(self.written.limits.depot_seeds);
-        if masters > 0 && seeds > masters {
-            let message = format!("the depots of {seeds} masters are to be filled, and there are {masters}");
-            self.error(Code::Conflict, steps!["limits", "depotSeeds"], message, None);
-        }
-    }
-
     /// Of as many as must serve, none could ever be changed.
     fn public_minimum(&mut self) {
         let Some(least) = self.written.limits.public_minimum.map(u64::from) else { return };
@@ -247,7 +237,7 @@ impl<'a> Check<'a> {
             let message =
                 format!("{least} public agents are to serve while another is changed, and there are {all}");
             let hint = "leave it out for all but one, or add public agents".to_owned();
-            self.error(Code::Conflict, steps!["limits", "publicMinimum"], message, hint);
+            self.error(Code::Conflict, steps!["rollout", "minAvailable"], message, hint);
         }
     }
 
@@ -279,7 +269,7 @@ impl<'a> Check<'a> {
 
 /// The blueprint of a document without errors.
 fn blueprint(written: &Written) -> Option<Blueprint> {
-    let site = |site: &crate::document::written::WrittenSite| {
+    let site = |site: &crate::document::raw::WrittenSite| {
         let provider = site.provider.clone()?;
         Some((site.name.parse().ok()?, Site { provider, settings: site.settings.clone() }))
     };

@@ -1,41 +1,39 @@
-//! A blueprint as its author wrote it: bytes become a tree that knows its places, and everything that is wrong with the
-//! text, the types and the keys is found at once.
+//! Parses a blueprint into a tree with source positions and reports all syntax, type and key errors at once.
 //!
-//! Read in this order: [`tree`] (YAML to nodes), [`fields`] (the one table of what there is), [`walk`] (the tree held
-//! against the table), [`written`] (the tree as types). What needs several values to judge is in
-//! [`check`](crate::check). The [`schema`], [`explain`] and [`fmt`] follow the same table.
+//! Read in this order: [`tree`] (YAML to nodes), [`fields`] (the field table), [`validate`] (checks the tree against the
+//! table), [`raw`] (converts the tree to types). Rules that involve several values are in [`check`](crate::check).
+//! [`schema`], [`explain`] and [`fmt`] are driven by the same table.
 
 pub mod explain;
 mod fields;
 mod finding;
 pub mod fmt;
+mod formats;
 pub(crate) mod path;
+pub(crate) mod raw;
 mod scalar;
 pub mod scale;
 pub mod schema;
-mod shape;
 mod source;
-mod suggest;
 mod tree;
-mod walk;
-mod words;
-pub(crate) mod written;
+mod types;
+mod validate;
 
 use serde_json::Value;
 
 pub use fields::API_VERSION;
 pub use finding::{Code, Finding, Findings};
 pub(crate) use finding::{Found, Remark};
-pub use words::seconds;
+pub use formats::seconds;
 
 use castrum_model::diagnostic::Severity;
 use castrum_model::diagnostic::is_unshowable;
 use path::{Step, show};
-use shape::Shape;
+use raw::Written;
 use source::Source;
 pub(crate) use source::Span;
 use tree::Node;
-use written::Written;
+use types::Shape;
 
 /// How many bytes a blueprint may have; a reader need not read further than one byte beyond it.
 pub const BYTES_LIMIT: usize = 1024 * 1024;
@@ -73,9 +71,9 @@ pub fn read(file: &str, bytes: &[u8]) -> Document {
     let source = source.unwrap_or_else(|| Source::new(file, ""));
     let intact = root.is_some() && found.is_empty();
     if let Some(root) = &root {
-        walk::walk(&source, root, &Shape::Record(&fields::BLUEPRINT), &mut found);
+        validate::walk(&source, root, &Shape::Record(&fields::BLUEPRINT), &mut found);
     }
-    let written = written::read(root.as_ref());
+    let written = raw::read(root.as_ref());
     Document { source, root, written, found, intact }
 }
 
@@ -97,7 +95,7 @@ impl Document {
 
     /// The document as plain data; `None` if it is not YAML, or uses what blueprints do without.
     pub fn data(&self) -> Option<Value> {
-        self.root.as_ref().and_then(written::value)
+        self.root.as_ref().and_then(raw::value)
     }
 
     /// The document's findings, and what a later stage found wrong with its values.
@@ -156,7 +154,7 @@ impl Document {
                 Step::Item(item) => node.items().get(*item).map(|node| (node, None)),
             };
             let Some((value, key)) = next else { return at };
-            let value_at = walk::place(value, key);
+            let value_at = validate::place(value, key);
             at = (key.unwrap_or(value_at), value_at);
             node = value;
         }
@@ -166,7 +164,7 @@ impl Document {
 
 /// Whether `text` is a valid zone name.
 pub(crate) fn is_zone(text: &str) -> bool {
-    words::Word::Zone.accepts(text)
+    formats::Word::Zone.accepts(text)
 }
 
 /// The text of `bytes`, if it is text of a size that is worth reading.

@@ -14,11 +14,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_model::call::{Call, Target};
-use castrum_model::charter::Charters;
 use castrum_model::manifest::{
     ACTIVE_DIR, Assertion, Blob, Check, ComponentManifest, Digests, FIRST_DIR, FactManifest, FolderManifest,
     HttpAssertion, MembershipManifest, OwnElement, PKI_DIR, Peer,
 };
+use castrum_model::membership::Charters;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use castrum_model::network::{Port, Protocol};
 use handlebars::{Context, Handlebars};
@@ -221,14 +221,11 @@ impl Renderer {
         self.components[name].founding
     }
 
-    /// The same with the next founding of a component's membership.
-    #[must_use]
-    pub fn founded_anew(&self, name: &ComponentName) -> Self {
-        let mut next = self.clone();
-        if let Some(prepared) = next.components.get_mut(name) {
-            prepared.founding += 1;
+    /// Sets the epoch of a component that is bootstrapped again.
+    pub fn set_epoch(&mut self, name: &ComponentName, epoch: u64) {
+        if let Some(prepared) = self.components.get_mut(name) {
+            prepared.founding = epoch;
         }
-        next
     }
 
     /// Whether `name` has workload that can be kept from single nodes.
@@ -498,7 +495,6 @@ impl Fill<'_> {
         let checks = here.map(|check| {
             Ok(Check {
                 name: check.name.clone(),
-                description: check.description.clone(),
                 assert: self.assertion(&format!("checks.{}", check.name), &check.assert)?,
                 every: check.every,
                 timeout: check.timeout,

@@ -5,8 +5,8 @@
 
 mod backup;
 mod changes;
+mod custom_checks;
 mod members;
-mod own;
 mod reload;
 mod setting;
 mod versions;
@@ -22,8 +22,8 @@ use castrum_model::network::{Port, Protocol};
 use castrum_model::preflight::ComponentDemands;
 use castrum_model::status::UNIT_CHECK;
 pub use changes::{Class, Undo};
+pub use custom_checks::{own_check_file, own_check_name};
 pub use members::MemberScripts;
-pub use own::{own_check_file, own_check_name};
 use serde::{Deserialize, Serialize};
 pub use setting::{Setting, SettingType};
 pub use versions::{PROGRAM, Step, VersionRule};

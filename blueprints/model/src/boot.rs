@@ -87,3 +87,6 @@ impl BootConfig {
         serde_json::to_string(self).expect("a boot config is plain data")
     }
 }
+
+/// Ends the lines of `authorized_keys` that come from the blueprint's `access.authorizedKeys`, so that the node agent can replace them.
+pub const ACCESS_KEY_SUFFIX: &str = " castrum-access";

@@ -104,16 +104,15 @@ impl Keys {
     }
 
     /// Why a node is due to get another certificate, if it is.
-    pub fn due(&self, node: &NodeName, now: Timestamp) -> Option<&'static str> {
+    pub fn due(&self, node: &NodeName, now: Timestamp) -> Option<Renewal> {
         let known = self.nodes.get(node).filter(|known| known.renewable)?;
         if self.stage == Stage::Reissue && !known.current {
-            return Some("the new CA is to vouch for it");
+            return Some(Renewal::Rotation);
         }
         if known.until <= now {
-            return Some("its certificate has ended");
+            return Some(Renewal::Expired);
         }
-        (known.due_at(node) <= now && !self.await_rotation())
-            .then_some("two thirds of its certificate's life are over")
+        (known.due_at(node) <= now && !self.await_rotation()).then_some(Renewal::Age)
     }
 
     /// Whether components show and trust what a keyring vouched for that was lost: whoever got a certificate of the new CA alone would
@@ -171,6 +170,18 @@ impl NodeKeys {
         let drawn = u64::from(Sha256::digest(node.as_str().as_bytes())[0]);
         self.issued.plus((life / 3 * 2).saturating_sub(life / 12 * drawn / 256))
     }
+}
+
+/// Why a node's certificate is due for renewal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Renewal {
+    /// A key rotation needs a certificate from the new CA.
+    Rotation,
+    /// The certificate has expired.
+    Expired,
+    /// About two thirds of its lifetime have passed.
+    Age,
 }
 
 /// What a node shows and trusts. It holds no secret: the key that the certificate is for never leaves the node.
@@ -252,8 +263,8 @@ mod tests {
         let at = keys.nodes[&name("agents-1")].due_at(&name("agents-1")).0;
         let due = |now| keys.due(&name("agents-1"), Timestamp(now));
         assert_eq!(due(at - 1), None);
-        assert_eq!(due(at), Some("two thirds of its certificate's life are over"));
-        assert_eq!(due(13_000), Some("its certificate has ended"));
+        assert_eq!(due(at), Some(Renewal::Age));
+        assert_eq!(due(13_000), Some(Renewal::Expired));
         assert_eq!(keys.due(&name("agents-2"), Timestamp(13_000)), None, "it never joined");
     }
 
@@ -263,9 +274,9 @@ mod tests {
             (name("agents-1"), Keys { former: vec!["lost CA".to_owned()], ..keys(Stage::Steady) });
         assert!(after.await_rotation() && !keys(Stage::Overlap).await_rotation());
         assert_eq!(after.due(&node, Timestamp(12_999)), None);
-        assert_eq!(after.due(&node, Timestamp(13_000)), Some("its certificate has ended"));
+        assert_eq!(after.due(&node, Timestamp(13_000)), Some(Renewal::Expired));
         let reissue = Keys { stage: Stage::Overlap, ..after }.advanced();
-        assert_eq!(reissue.due(&node, Timestamp(2_000)), Some("the new CA is to vouch for it"));
+        assert_eq!(reissue.due(&node, Timestamp(2_000)), Some(Renewal::Rotation));
     }
 
     #[test]
@@ -294,7 +305,7 @@ mod tests {
         assert_eq!(overlap.due(&node, Timestamp(1000)), None, "nothing is signed anew before all trust both");
         let reissue = overlap.advanced();
         assert_eq!(reissue, Keys { nodes: reissue.nodes.clone(), ..keys(Stage::Reissue) });
-        assert_eq!(reissue.due(&node, Timestamp(1000)), Some("the new CA is to vouch for it"));
+        assert_eq!(reissue.due(&node, Timestamp(1000)), Some(Renewal::Rotation));
         let steady = reissue.advanced();
         assert_eq!((trusted(&steady), steady.stage), (vec!["new CA".to_owned()], Stage::Steady));
         assert_eq!((&steady.verify_keys[..], steady.former.len()), (&["new key".to_owned()][..], 0));

@@ -5,13 +5,14 @@
 pub mod availability;
 pub mod boot;
 pub mod call;
-pub mod charter;
 pub mod diagnostic;
 pub mod keys;
 pub mod manifest;
+pub mod membership;
 pub mod names;
 pub mod network;
 pub mod os;
+pub mod package;
 pub mod planted;
 pub mod preflight;
 pub mod resource;

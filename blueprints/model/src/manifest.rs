@@ -7,7 +7,7 @@
 //! content, of each component) stand in the signed bytes and are never computed again, and a relay reads no more than the
 //! [`ManifestHead`]. What a node compares with its own ledger it computes itself, from the fields that a process reads.
 
-mod none;
+mod placeholder;
 mod signed;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,8 +19,8 @@ use serde_json::Value;
 
 use crate::availability::{Availability, AvailabilityCalls};
 use crate::call::Call;
-use crate::charter::MemberChange;
 use crate::keys::Credentials;
+use crate::membership::MemberChange;
 use crate::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use crate::network::Port;
 use crate::preflight::Preflight;
@@ -81,6 +81,9 @@ pub struct Manifest {
     /// What the node shows and trusts; `None`: what it was given and told when it joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Arc<Credentials>>,
+    /// The blueprint's `access.authorizedKeys`: SSH public keys that may log in as the user `castrum`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub authorized_keys: Vec<String>,
     /// What the node is asked to do about the members of a component, once.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub orders: BTreeMap<ComponentName, MemberOrder>,
@@ -146,8 +149,11 @@ impl Manifest {
         self.content = Digest::of(b"");
         let digests: Vec<&Digest> = components.iter().map(|component| &component.digest).collect();
         let restores: Vec<_> = components.iter().filter_map(|component| component.restore.as_ref()).collect();
-        let content = digest_of(&(&self, digests, restores));
-        Self { generation, content, probation, components, ..self }
+        // The requirements contain hints, so their own digest stands in for them.
+        let preflight = self.preflight.take();
+        let content =
+            digest_of(&(&self, digests, restores, preflight.as_ref().map(|preflight| &preflight.of)));
+        Self { generation, content, preflight, probation, components, ..self }
     }
 
     /// The digest that one of its components is to be applied with: its own, unless it is recalled.
@@ -385,7 +391,6 @@ pub struct MembershipManifest {
 }
 
 /// Whether `founding` is the first bootstrap. Serializers omit that value.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it so")]
 pub fn is_first(founding: &u64) -> bool {
     *founding == 0
 }
@@ -475,8 +480,6 @@ pub const FAILING_CHECK_SECONDS: u32 = 30;
 pub struct Check {
     /// Its name, unique in the component.
     pub name: String,
-    /// What holds when it is ok.
-    pub description: String,
     /// What is asserted.
     pub assert: Assertion,
     /// Seconds between two runs once it is ok.

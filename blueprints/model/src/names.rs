@@ -244,6 +244,18 @@ pub struct ResourcePath {
     pub name: String,
 }
 
+impl ResourcePath {
+    /// The path of the machine of `node` in `site`.
+    pub fn machine(site: &SiteName, node: &NodeName) -> Self {
+        Self { site: site.clone(), kind: ResourceKind::Machine, name: node.to_string() }
+    }
+
+    /// The node that runs on this resource, if the resource is a machine.
+    pub fn node(&self) -> Option<NodeName> {
+        (self.kind == ResourceKind::Machine).then(|| self.name.parse().ok()).flatten()
+    }
+}
+
 impl fmt::Display for ResourcePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.site, self.kind, self.name)

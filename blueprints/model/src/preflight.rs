@@ -11,8 +11,8 @@
 //! that looks at all of them is compared with theirs by the planner.
 
 mod conflicts;
-mod demands;
-mod judge;
+mod evaluate;
+mod requirements;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +23,8 @@ use crate::names::{Digest, NodeName, Timestamp};
 use crate::network::Port;
 
 pub use conflicts::{CONFLICTS_SCRIPT, Conflict, Sign};
-pub use demands::{ComponentDemands, Demands, KernelDemand, Lookup, Served};
-pub use judge::{CLOCK_WARNING_MS, SET_CLOCK, clock_severity, judge};
+pub use evaluate::{CLOCK_WARNING_MS, SET_CLOCK, clock_severity, judge};
+pub use requirements::{ComponentDemands, Demands, KernelDemand, Lookup, Served};
 
 /// What of a machine is looked at. Each word can stand in a blueprint's `preflight.ignore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -122,7 +122,10 @@ pub struct Preflight {
 impl Preflight {
     /// The demands with their digest.
     pub fn new(demands: Demands) -> Self {
-        let of = Digest::of(&serde_json::to_vec(&demands).expect("demands are plain data"));
+        // Rewording the name or the hint of a conflict must not change the digest.
+        let signs: Vec<_> = demands.conflicts.iter().map(|conflict| &conflict.signs).collect();
+        let rest = Demands { conflicts: Vec::new(), ..demands.clone() };
+        let of = Digest::of(&serde_json::to_vec(&(rest, signs)).expect("requirements serialize to JSON"));
         Self { of, demands }
     }
 }

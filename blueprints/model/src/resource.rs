@@ -41,6 +41,9 @@ pub struct Abilities {
 /// Site settings that only take effect when a machine is created, such as the instance type: values by setting name.
 pub type MachineSettings = BTreeMap<String, String>;
 
+/// The machine setting that decides CPUs and memory, in place of the group's `size`.
+pub const INSTANCE_TYPE: &str = "instanceType";
+
 /// The properties of one resource, by kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
@@ -50,7 +53,7 @@ pub enum ResourceSpec {
     /// A private network.
     Network(NetworkSpec),
     /// A public address.
-    Address(AddressSpec),
+    Address,
     /// A subnet of the network.
     Subnet(SubnetSpec),
     /// A set of packet filter rules.
@@ -58,7 +61,7 @@ pub enum ResourceSpec {
     /// An SSH public key.
     Key(KeySpec),
     /// A placement group.
-    Placement(PlacementSpec),
+    Placement,
     /// A block volume.
     Volume(VolumeSpec),
     /// A load balancer.
@@ -76,11 +79,11 @@ impl ResourceSpec {
         match self {
             Self::Image(_) => ResourceKind::Image,
             Self::Network(_) => ResourceKind::Network,
-            Self::Address(_) => ResourceKind::Address,
+            Self::Address => ResourceKind::Address,
             Self::Subnet(_) => ResourceKind::Subnet,
             Self::Firewall(_) => ResourceKind::Firewall,
             Self::Key(_) => ResourceKind::Key,
-            Self::Placement(_) => ResourceKind::Placement,
+            Self::Placement => ResourceKind::Placement,
             Self::Volume(_) => ResourceKind::Volume,
             Self::LoadBalancer(_) => ResourceKind::LoadBalancer,
             Self::Machine(_) => ResourceKind::Machine,
@@ -96,9 +99,9 @@ impl ResourceSpec {
             Self::Machine(spec) => spec.attached.needs().collect(),
             Self::Image(_)
             | Self::Network(_)
-            | Self::Address(_)
+            | Self::Address
             | Self::Key(_)
-            | Self::Placement(_)
+            | Self::Placement
             | Self::Volume(_) => Vec::new(),
         }
     }
@@ -123,13 +126,6 @@ pub struct NetworkSpec {
     pub nodes: u32,
     /// The range to use, as in `10.20.0.0/24`; `None`: one derived from the cluster id.
     pub cidr: Option<String>,
-}
-
-/// A public address that stays while what it belongs to is stopped or replaced.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddressSpec {
-    /// What it is for, in a few words.
-    pub purpose: String,
 }
 
 /// A subnet of the network, in one zone.
@@ -171,8 +167,6 @@ impl SubnetSpec {
 pub struct FirewallSpec {
     /// The network whose machines carry it.
     pub network: String,
-    /// What it is for, in a few words.
-    pub purpose: String,
     /// What is let in; sorted, each rule once.
     pub rules: Vec<FirewallRule>,
 }
@@ -224,13 +218,6 @@ pub struct KeySpec {
     pub public_key: String,
 }
 
-/// A placement group: its machines stand on hardware of their own each.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlacementSpec {
-    /// What it is for, in a few words.
-    pub purpose: String,
-}
-
 /// A block volume that outlives the machine it is attached to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSpec {
@@ -245,8 +232,6 @@ pub struct VolumeSpec {
 pub struct LoadBalancerSpec {
     /// The network of its machines.
     pub network: String,
-    /// What it is for, in a few words.
-    pub purpose: String,
     /// The subnets that it stands in, one a zone.
     pub subnets: Vec<String>,
     /// The firewalls that it carries.

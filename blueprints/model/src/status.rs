@@ -110,11 +110,8 @@ pub struct FellBack {
     pub generation: u64,
     /// What it made otherwise, with the digests of what would be applied.
     pub components: BTreeMap<ComponentName, Digest>,
-    /// The component that was not well, if it was one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failed: Option<ComponentName>,
-    /// What was not well, in a line.
-    pub why: String,
+    /// Why the node rolled back.
+    pub why: RollbackReason,
     /// The last journal lines of the failed component's unit, if it crashed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
@@ -126,8 +123,62 @@ impl FellBack {
     /// What must be otherwise before the change is another one: the component that was not well, or all, where it was none of those
     /// that the change is of.
     pub fn at_fault(&self) -> impl Iterator<Item = (&ComponentName, &Digest)> {
-        let failed = self.failed.as_ref().filter(|name| self.components.contains_key(*name));
+        let failed = self.why.component().filter(|name| self.components.contains_key(*name));
         self.components.iter().filter(move |(name, _)| failed.is_none_or(|failed| failed == *name))
+    }
+}
+
+/// Why a change failed during its bake time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum RollbackReason {
+    /// A component kept crashing, or did not become healthy in time.
+    Unhealthy {
+        /// The component.
+        component: ComponentName,
+        /// Its last phase; `None` if the agent never got to it.
+        phase: Option<Phase>,
+        /// The note of that phase.
+        note: Option<String>,
+    },
+    /// The node was not drained in time, so nothing was restarted.
+    DrainTimeout {
+        /// The timeout.
+        seconds: u32,
+        /// The number of tasks that still ran, if they were counted.
+        tasks: Option<u32>,
+        /// Why the drain did not start, if that is known.
+        note: Option<String>,
+    },
+}
+
+impl RollbackReason {
+    /// The component that failed, if the reason is about one.
+    pub fn component(&self) -> Option<&ComponentName> {
+        match self {
+            Self::Unhealthy { component, .. } => Some(component),
+            Self::DrainTimeout { .. } => None,
+        }
+    }
+}
+
+impl std::fmt::Display for RollbackReason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Unhealthy { component, phase, note } => match (phase, note) {
+                (Some(phase), Some(note)) => write!(f, "{component} {phase}: {note}"),
+                (Some(phase), None) => write!(f, "{component} {phase}"),
+                (None, _) => write!(f, "{component} was not begun"),
+            },
+            Self::DrainTimeout { seconds, tasks, note } => {
+                write!(f, "it was not drained within {seconds} s: ")?;
+                match tasks {
+                    Some(1) => f.write_str("1 task is left"),
+                    Some(count) => write!(f, "{count} tasks are left"),
+                    None => f.write_str(note.as_deref().unwrap_or("no master has made it so")),
+                }
+            }
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::desired::Desired;
-use crate::lock::{Lock, LockedComponent};
+use crate::lock::{LockedComponent, Pins};
 use crate::observed::Observed;
 
 pub use members::{all_are_lost, given_up, lost_members};
@@ -96,7 +96,8 @@ pub fn script(
     desired: &Desired,
     observed: &Observed,
     node: &NodeName,
-    (component, kind): (&ComponentName, ScriptKind),
+    component: &ComponentName,
+    kind: ScriptKind,
 ) -> Result<Option<String>, RenderError> {
     let known = desired.nodes.iter().filter_map(|(name, node)| {
         let address = observed.resources.get(&node.machine)?.machine.as_ref()?.address?;
@@ -106,29 +107,31 @@ pub fn script(
     let known: Vec<NodeContext<'_>> = known.collect();
     let cluster = ClusterContext::new(&known);
     let Some(own) = known.iter().find(|context| context.name == node) else { return Ok(None) };
-    desired.renderer.script((component, kind), own, &cluster)
+    desired.renderer.script(component, kind, own, &cluster)
 }
 
 /// The version of a component's engine: that of the package which tells the form of its data, whichever component brings it,
 /// or else the stack's.
-pub fn engine_version(desired: &Desired, lock: &Lock, component: &ComponentName) -> String {
+pub fn engine_version(desired: &Desired, pins: &Pins, component: &ComponentName) -> String {
     let engine = desired.renderer.backup(component).and_then(|scripts| scripts.engine.as_deref());
-    let own = lock.components.get(component).into_iter();
-    let mut packages = own.chain(lock.components.values()).flat_map(|locked| &locked.packages);
+    let own = pins.components.get(component).into_iter();
+    let mut packages = own.chain(pins.components.values()).flat_map(|locked| &locked.packages);
     let package = packages.find(|package| Some(package.name.as_str()) == engine);
-    let stack = || lock.stack.as_ref().map(|stack| stack.version.clone());
+    let stack = || pins.stack.as_ref().map(|stack| stack.version.clone());
     package.map(|package| package.version.clone()).or_else(stack).unwrap_or_default()
 }
 
 /// The same as `node` runs it: while an upgrade is under way, or was gone back from, that may be the one before.
 pub fn running_version(
-    (desired, observed): (&Desired, &Observed),
-    lock: &Lock,
-    (component, node): (&ComponentName, &NodeName),
+    desired: &Desired,
+    observed: &Observed,
+    pins: &Pins,
+    component: &ComponentName,
+    node: &NodeName,
 ) -> String {
-    let pinned = engine_version(desired, lock, component);
-    let mut before = lock.clone();
-    before.components.extend(lock.previous.clone());
+    let pinned = engine_version(desired, pins, component);
+    let mut before = pins.clone();
+    before.components.extend(pins.previous_components.clone());
     let former = engine_version(desired, &before, component);
     let seen = observed.nodes.get(node);
     let (status, manifest) = (
@@ -144,10 +147,10 @@ pub fn running_version(
     let is_there = |(name, _): (&ComponentName, &LockedComponent)| {
         let given = manifest.components.iter().find(|given| given.name == *name);
         let held = status.components.get(name).map(|held| &held.applied);
-        let bundle = lock.components.get(name).and_then(|locked| locked.bundle.as_ref());
+        let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         given.is_none_or(|given| held == Some(&given.digest) && given.bundle.as_ref() == bundle)
     };
-    if lock.previous.iter().filter(brings).all(is_there) { pinned } else { former }
+    if pins.previous_components.iter().filter(brings).all(is_there) { pinned } else { former }
 }
 
 /// The backups of a cluster that are too many, where the newest `keep` of each component are kept.
@@ -240,18 +243,19 @@ pub enum RestoreRefusal {
 /// Whether `backup` may be restored. `from` names another cluster whose backups are welcome.
 pub fn may_restore(
     backup: &Backup,
-    (desired, lock): (&Desired, &Lock),
+    desired: &Desired,
+    pins: &Pins,
     from: Option<&ClusterId>,
 ) -> Result<(), RestoreRefusal> {
     let component = backup.component.clone();
-    if backup.cluster != lock.cluster && from != Some(&backup.cluster) {
-        let (found, wanted) = (backup.cluster.clone(), lock.cluster.clone());
+    if backup.cluster != pins.cluster_id && from != Some(&backup.cluster) {
+        let (found, wanted) = (backup.cluster.clone(), pins.cluster_id.clone());
         return Err(RestoreRefusal::OtherCluster { found, wanted });
     }
     if desired.renderer.backup(&component).is_none() {
         return Err(RestoreRefusal::Unknown { component });
     }
-    let runs = engine_version(desired, lock, &component);
+    let runs = engine_version(desired, pins, &component);
     if is_newer(&backup.version, &runs) {
         return Err(RestoreRefusal::Newer { component, backup: backup.version.clone(), runs });
     }

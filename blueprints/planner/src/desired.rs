@@ -1,9 +1,7 @@
 //! Desired: complete, nothing left to choose. Made from blueprint, stack, lock and the abilities of the places.
 
-mod ground;
-mod lent;
-mod outcasts;
-mod staying;
+mod infrastructure;
+mod masters;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,24 +11,21 @@ use castrum_config::blueprint::{Blueprint, Group, Limits};
 use castrum_config::overlaps::container_ranges;
 use castrum_config::render::{ComponentInputs, RenderError, RenderInputs, Renderer};
 use castrum_config::stack::{Reach, ServicePort, Stack};
-use castrum_model::availability::PinnedAvailability;
-use castrum_model::charter::{Charter, Charters};
 use castrum_model::keys::Keys;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{
     ClusterId, ClusterName, ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName,
-    Timestamp,
 };
 use castrum_model::network::{AGENT_PORT, ContainerRange, Port, Protocol};
 use castrum_model::os::RELEASE;
 use castrum_model::preflight::{Conflict, Preflight, Subject};
 use castrum_model::resource::{Abilities, ExistingMachine, ResourceSpec};
 
-use crate::lock::{Lock, LockedRestore};
+use crate::lock::{
+    ClusterState, Lock, NodeLifecycle, Pins, StateChange, former_machines, left_for_good, numbered,
+};
 use crate::observed::Observed;
-use ground::Ground;
-pub(crate) use lent::last_number;
-pub use lent::{Pinned, declared_nodes, existing_machines, former_machines};
+use infrastructure::Infrastructure;
 
 /// The cluster as it shall be.
 #[derive(Debug, Clone)]
@@ -49,20 +44,8 @@ pub struct Desired {
     pub preflight: BTreeMap<Role, Arc<Preflight>>,
     /// The address ranges of container networks. No node may have an address in one.
     pub container_ranges: Arc<[ContainerRange]>,
-    /// The node that founded, or shall found, each component that has a membership.
-    pub founders: BTreeMap<ComponentName, NodeName>,
-    /// Who the members are of what masters are members of.
-    pub charters: Charters,
-    /// Restores that have begun, and are not laid down on every node yet.
-    pub restores: BTreeMap<ComponentName, LockedRestore>,
-    /// What somebody wants of single nodes.
-    pub availability: BTreeMap<NodeName, PinnedAvailability>,
-    /// Nodes whose machine is to go before another is made under their name.
-    pub replacing: BTreeSet<NodeName>,
-    /// Nodes that may have begun to leave before they were declared again, and since when.
-    pub leaving: BTreeMap<NodeName, Timestamp>,
-    /// Of those whose machine was made with another role than is declared: that role.
-    pub former_roles: BTreeMap<NodeName, Role>,
+    /// The state from the lock file. A run and a forecast advance it with [`Desired::apply`].
+    pub state: ClusterState,
     /// The only node whose availability is worked on, and nothing else; `None`: everything is.
     pub only: Option<NodeName>,
     /// Machines that were lent, are declared no more, and may not be released yet.
@@ -71,6 +54,8 @@ pub struct Desired {
     pub agent: Blob,
     /// What may be disturbed or waited for.
     pub limits: Limits,
+    /// SSH public keys that may log in to the machines that Castrum created.
+    pub authorized_keys: Vec<String>,
     /// By node, the generation that it went back from and is to be given once more.
     pub retry: BTreeMap<NodeName, u64>,
     /// The public side of the keyring: what nodes shall show and trust.
@@ -82,48 +67,14 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// The same cluster with its founders pinned.
-    #[must_use]
-    pub fn with_founders(&self, founders: BTreeMap<ComponentName, NodeName>) -> Self {
-        Self { founders, ..self.clone() }
-    }
-
-    /// The same cluster with other members of a component.
-    #[must_use]
-    pub fn with_charter(&self, component: ComponentName, charter: Charter) -> Self {
-        let mut charters = self.charters.clone();
-        charters.insert(component, charter);
-        Self { charters, ..self.clone() }
-    }
-
-    /// The same cluster without the restore of a component, which is laid down everywhere.
-    #[must_use]
-    pub fn restored(&self, component: &ComponentName) -> Self {
-        let mut restores = self.restores.clone();
-        restores.remove(component);
-        Self { restores, ..self.clone() }
-    }
-
-    /// The same cluster, in which a restore has begun anew: what [`Lock::restore_again`] writes down.
-    #[must_use]
-    pub fn restoring_again(&self, component: &ComponentName) -> Self {
-        let (mut restores, mut founders) = (self.restores.clone(), self.founders.clone());
-        if let Some(restore) = restores.get_mut(component) {
-            *restore = restore.again();
+    /// Applies `change` to the state. Manifests contain the epoch of their component, so the renderer follows a new one.
+    pub fn apply(&mut self, change: StateChange) {
+        self.state.apply(change);
+        let names = self.renderer.names();
+        let stale = names.filter(|name| self.renderer.founding(name) < self.state.epoch(name));
+        for name in stale.cloned().collect::<Vec<_>>() {
+            Arc::make_mut(&mut self.renderer).set_epoch(&name, self.state.epoch(&name));
         }
-        founders.remove(component);
-        let renderer = Arc::new(self.renderer.founded_anew(component));
-        Self { founders, restores, renderer, ..self.clone() }
-    }
-
-    /// The same cluster, in which a node's machine is gone that was to be replaced, or stays.
-    #[must_use]
-    pub fn replaced(&self, node: &NodeName) -> Self {
-        let mut next = self.clone();
-        next.replacing.remove(node);
-        next.leaving.remove(node);
-        next.former_roles.remove(node);
-        next
     }
 
     /// The same cluster, in which each node that is declared in another site than its machine is in has that machine still,
@@ -138,19 +89,20 @@ impl Desired {
             let moved = node.machine != *path && !observed.resources.contains_key(&node.machine);
             moved.then_some((name, path))
         });
-        let (moved, staying) = (moved.collect::<Vec<_>>(), staying::staying(self, observed));
-        let outcasts = outcasts::outcasts(self, observed);
-        let as_declared = moved.is_empty() && staying.is_empty() && outcasts.is_empty();
-        if as_declared && self.former_roles.is_empty() {
+        let (moved, needed) = (moved.collect::<Vec<_>>(), masters::still_needed(self, observed));
+        let removed = masters::removed_members(self, observed);
+        let as_declared = moved.is_empty() && needed.is_empty() && removed.is_empty();
+        if as_declared && self.state.previous_roles().next().is_none() {
             return Cow::Borrowed(self);
         }
         let mut seen = self.clone();
-        seen.replacing.extend(outcasts);
-        if !staying.is_empty() {
-            Arc::make_mut(&mut seen.nodes).extend(staying);
+        for node in removed.into_iter().chain(moved.iter().map(|&(name, _)| name.clone())) {
+            seen.state.apply(StateChange::MarkForReplacement { node, requested: false });
+        }
+        if !needed.is_empty() {
+            Arc::make_mut(&mut seen.nodes).extend(needed);
         }
         for (name, path) in moved {
-            seen.replacing.insert(name.clone());
             let Some(node) = Arc::make_mut(&mut seen.nodes).get_mut(name) else { continue };
             let declared = std::mem::replace(&mut node.machine, path.clone());
             let resources = Arc::make_mut(&mut seen.resources);
@@ -165,18 +117,19 @@ impl Desired {
     /// A node joins with its role, and has it for as long as its machine is there.
     fn keep_roles(&mut self, observed: &Observed) {
         let nodes = Arc::make_mut(&mut self.nodes);
-        for (name, role) in self.former_roles.iter().filter(|(name, _)| self.replacing.contains(*name)) {
+        for (name, role) in self.state.previous_roles().filter(|(name, _)| self.state.is_replaced(name)) {
             if let Some(node) =
                 nodes.get_mut(name).filter(|node| observed.resources.contains_key(&node.machine))
             {
-                node.role = *role;
+                node.role = role;
             }
         }
     }
 
     /// Whether a machine is to go before another is made in its place.
     pub fn is_replaced(&self, path: &ResourcePath) -> bool {
-        path.kind == ResourceKind::Machine && self.replacing.contains(path.name.as_str())
+        path.kind == ResourceKind::Machine
+            && self.state.lifecycles().get(path.name.as_str()).is_some_and(NodeLifecycle::is_replaced)
     }
 
     /// The same cluster, in which every node tries once more what it went back from by now.
@@ -275,21 +228,24 @@ pub fn resolve(
     lock: &Lock,
     abilities: &BTreeMap<SiteName, Abilities>,
 ) -> Result<Desired, ResolveError> {
-    let agent =
-        lock.agent.clone().ok_or_else(|| ResolveError::NotPinned { what: "the node agent".to_owned() })?;
+    let agent = lock
+        .pins
+        .agent
+        .clone()
+        .ok_or_else(|| ResolveError::NotPinned { what: "the node agent".to_owned() })?;
     let renderer = Arc::new(renderer(blueprint, stack, lock)?);
     let (mut resources, mut nodes) = (BTreeMap::new(), BTreeMap::new());
-    for site in &blueprint.sites {
-        let ability = abilities.get(site.0);
-        let ability = ability.ok_or_else(|| ResolveError::UnknownSite { site: site.0.clone() })?;
-        let ground = Ground::new(blueprint, stack, site, ability)?;
-        let image = ability.image_names.then(|| pinned_image(lock, site.0)).transpose()?;
-        resources.append(&mut ground.resources());
-        for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site.0) {
-            for (ordinal, existing) in lent::numbered(&lock.sites, (name, group)) {
-                resources.extend(ground.machine((name, group), (ordinal, existing), image));
+    for (site, declared) in &blueprint.sites {
+        let ability = abilities.get(site);
+        let ability = ability.ok_or_else(|| ResolveError::UnknownSite { site: site.clone() })?;
+        let infrastructure = Infrastructure::new(blueprint, stack, site, declared, ability)?;
+        let image = ability.image_names.then(|| pinned_image(&lock.pins, site)).transpose()?;
+        resources.append(&mut infrastructure.resources());
+        for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
+            for (ordinal, existing) in numbered(&lock.pins.sites, name, group) {
+                resources.extend(infrastructure.machine(name, group, ordinal, existing, image));
                 let node = NodeName::of(name, ordinal);
-                nodes.insert(node.clone(), desired_node((name, group), &node, ability));
+                nodes.insert(node.clone(), desired_node(name, group, &node, ability));
             }
         }
     }
@@ -297,37 +253,30 @@ pub fn resolve(
         .into_iter()
         .map(|role| (role, stack.components_of(role).into_iter().cloned().collect()))
         .collect();
-    let asked =
-        |role| (role, Arc::new(Preflight::new(crate::requirements::of_role(role, blueprint, stack, lock))));
+    let asked = |role| {
+        (role, Arc::new(Preflight::new(crate::requirements::of_role(role, blueprint, stack, &lock.pins))))
+    };
     let preflight = Role::ALL.into_iter().map(asked).collect();
-    let (cluster, founders, restores) = (lock.cluster.clone(), lock.founders.clone(), lock.restores.clone());
-    let (availability, replacing, only) = (lock.availability.clone(), lock.replacing.clone(), None);
-    let (charters, former_roles) = (lock.charters.clone(), lock.former_roles.clone());
-    let leaving = lock.leaving.clone();
-    let lent = lock.sites.keys().flat_map(|site| former_machines(blueprint, &lock.sites, site)).collect();
+    let lent =
+        lock.pins.sites.keys().flat_map(|site| former_machines(blueprint, &lock.pins.sites, site)).collect();
     let (name, limits) = (blueprint.name.clone(), blueprint.limits);
     let (resources, nodes) = (Arc::new(resources), Arc::new(nodes));
     let late = abilities.iter().filter(|(_, ability)| ability.stale_ms > 0).map(|(site, _)| site.clone());
     let (late, retry) = (late.collect(), BTreeMap::new());
     Ok(Desired {
-        cluster,
+        cluster: lock.pins.cluster_id.clone(),
         name,
         resources,
         nodes,
         carried,
         preflight,
         container_ranges: container_ranges(blueprint, stack).into(),
-        founders,
-        charters,
-        restores,
-        availability,
-        replacing,
-        leaving,
-        former_roles,
-        only,
+        state: lock.state.clone(),
+        only: None,
         lent,
         agent,
         limits,
+        authorized_keys: blueprint.access.authorized_keys.clone(),
         retry,
         keys: Arc::default(),
         late,
@@ -337,24 +286,19 @@ pub fn resolve(
 
 const IMAGE: &str = RELEASE;
 
-/// The path of the machine of a node.
-pub fn machine_path(site: &SiteName, node: &NodeName) -> ResourcePath {
-    ResourcePath { site: site.clone(), kind: ResourceKind::Machine, name: node.to_string() }
-}
-
 /// The ports that something will listen on, on each machine of a site, by the path of its resource.
 pub fn listening_ports(
     blueprint: &Blueprint,
     stack: &Stack,
-    lock: &Lock,
+    pins: &Pins,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, BTreeSet<Port>> {
     let agent = Port { number: AGENT_PORT, protocol: Protocol::Tcp };
     let mut listening = BTreeMap::new();
     for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
         let ports: BTreeSet<Port> = stack.ports(group.role).map(ServicePort::port).chain([agent]).collect();
-        let numbers = lent::numbered(&lock.sites, (name, group)).into_iter().map(|(number, _)| number);
-        let paths = numbers.map(|number| machine_path(site, &NodeName::of(name, number)));
+        let numbers = numbered(&pins.sites, name, group).into_iter().map(|(number, _)| number);
+        let paths = numbers.map(|number| ResourcePath::machine(site, &NodeName::of(name, number)));
         listening.extend(paths.map(|path| (path, ports.clone())));
     }
     listening
@@ -364,7 +308,7 @@ pub fn listening_ports(
 pub fn conflicting_software(
     blueprint: &Blueprint,
     stack: &Stack,
-    lock: &Lock,
+    pins: &Pins,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, Vec<Conflict>> {
     let mut conflicts = BTreeMap::new();
@@ -372,28 +316,29 @@ pub fn conflicting_software(
         return conflicts;
     }
     for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
-        let demands = crate::requirements::of_role(group.role, blueprint, stack, lock);
-        for (number, _) in lent::numbered(&lock.sites, (name, group)) {
-            conflicts.insert(machine_path(site, &NodeName::of(name, number)), demands.conflicts.clone());
+        let demands = crate::requirements::of_role(group.role, blueprint, stack, pins);
+        for (number, _) in numbered(&pins.sites, name, group) {
+            conflicts
+                .insert(ResourcePath::machine(site, &NodeName::of(name, number)), demands.conflicts.clone());
         }
     }
     conflicts
 }
 
-fn desired_node((name, group): (&GroupName, &Group), node: &NodeName, ability: &Abilities) -> DesiredNode {
+fn desired_node(name: &GroupName, group: &Group, node: &NodeName, ability: &Abilities) -> DesiredNode {
     DesiredNode {
         role: group.role,
         next_role: group.role,
         group: name.clone(),
-        machine: machine_path(&group.site, node),
+        machine: ResourcePath::machine(&group.site, node),
         next_site: group.site.clone(),
         boot_data: ability.boot_data,
         labels: group.labels.clone(),
     }
 }
 
-fn pinned_image<'a>(lock: &'a Lock, site: &SiteName) -> Result<&'a str, ResolveError> {
-    let pinned = lock.images.get(site).map(|image| image.id.as_str());
+fn pinned_image<'a>(pins: &'a Pins, site: &SiteName) -> Result<&'a str, ResolveError> {
+    let pinned = pins.images.get(site).map(|image| image.id.as_str());
     pinned.ok_or_else(|| ResolveError::NotPinned { what: format!("the image of the site `{site}`") })
 }
 
@@ -410,15 +355,15 @@ fn open_ports(stack: &Stack, group: &Group) -> Vec<Port> {
 pub fn renderer(blueprint: &Blueprint, stack: &Stack, lock: &Lock) -> Result<Renderer, RenderError> {
     let components = stack.components.iter().map(|(name, component)| {
         let inputs = ComponentInputs {
-            founding: lock.founding_of(name),
-            bundle: lock.components.get(name).and_then(|pinned| pinned.bundle.clone()),
-            left_for_good: crate::change::left_for_good((name, component), lock),
+            founding: lock.state.epoch(name),
+            bundle: lock.pins.components.get(name).and_then(|pinned| pinned.bundle.clone()),
+            left_for_good: left_for_good(name, component, lock),
         };
         (name.clone(), inputs)
     });
     let inputs = RenderInputs {
-        cluster: lock.cluster.clone(),
-        name: lock.name.clone(),
+        cluster: lock.pins.cluster_id.clone(),
+        name: lock.pins.cluster_name.clone(),
         components: components.collect(),
     };
     Renderer::new(blueprint, stack, &inputs)

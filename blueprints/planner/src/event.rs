@@ -7,7 +7,7 @@ use castrum_model::names::{ClusterId, ComponentName, NodeName, Timestamp};
 use castrum_model::status::Phase;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{Blocked, Debt, Progress};
+use crate::plan::{Blocked, Debt, Progress, StepId, StepReason, with_text};
 
 /// The version of the events' form.
 pub const EVENT_FORMAT: u32 = 1;
@@ -49,14 +49,17 @@ pub enum What {
     /// A step has begun. Written before its effect.
     StepStarted {
         /// The step.
-        id: String,
+        #[serde(serialize_with = "with_text")]
+        id: StepId,
         /// Why it is done.
-        reason: String,
+        #[serde(serialize_with = "with_text")]
+        reason: StepReason,
     },
     /// A long step has come further.
     StepProgress {
         /// The step.
-        id: String,
+        #[serde(serialize_with = "with_text")]
+        id: StepId,
         /// Bytes done.
         done: u64,
         /// Bytes in all.
@@ -65,14 +68,16 @@ pub enum What {
     /// A step has succeeded.
     StepDone {
         /// The step.
-        id: String,
+        #[serde(serialize_with = "with_text")]
+        id: StepId,
         /// What it did.
         outcome: String,
     },
     /// A step has failed.
     StepFailed {
         /// The step.
-        id: String,
+        #[serde(serialize_with = "with_text")]
+        id: StepId,
         /// The error.
         message: String,
         /// What would help.

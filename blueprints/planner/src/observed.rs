@@ -13,6 +13,11 @@ use castrum_model::status::{ComponentStatus, NodeStatus, Phase};
 use castrum_model::wire::Published;
 use serde::{Deserialize, Serialize};
 
+use crate::plan::StepId;
+
+/// A status that was reported more than this many milliseconds after another one is not merely a delayed, older one.
+const MAX_REORDERING_MS: u64 = 10_000;
+
 /// What is known of the world. Times are by the installer's clock.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Observed {
@@ -36,8 +41,9 @@ pub struct Observed {
     pub leaving: BTreeMap<NodeName, Parting>,
     /// What is known of nodes.
     pub nodes: BTreeMap<NodeName, NodeSeen>,
-    /// Steps that failed and have not succeeded since, by id.
-    pub failures: BTreeMap<String, StepFailure>,
+    /// Steps that failed and have not succeeded since. Not serialized, because JSON keys must be strings.
+    #[serde(skip)]
+    pub failures: BTreeMap<StepId, StepFailure>,
 }
 
 /// What is known of one node.
@@ -120,14 +126,13 @@ impl Heard {
 }
 
 /// A step that failed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepFailure {
     /// When it failed first.
     pub first: Timestamp,
     /// How often it was tried.
     pub attempts: u32,
     /// How often of these it failed at each call of the place; the name is empty where that is not known.
-    #[serde(default)]
     pub at: BTreeMap<String, u32>,
     /// When it may be tried again; `None`: never, it is of no use.
     pub retry_at: Option<Timestamp>,
@@ -159,7 +164,11 @@ impl Observed {
         }
         let order = |s: &NodeStatus| (s.started_at, s.sequence);
         if let Some(held) = &mut seen.heard {
-            if order(&held.status) > order(&status) {
+            // An agent that restarts after its clock was set back reports an earlier `started_at` than its predecessor.
+            let has_restarted = held.status.incarnation == status.incarnation
+                && held.status.started_at != status.started_at
+                && at.since(held.at) > MAX_REORDERING_MS;
+            if order(&held.status) > order(&status) && !has_restarted {
                 return false;
             }
             if order(&held.status) == order(&status) {
@@ -309,22 +318,28 @@ impl Observed {
     pub fn made_anew(&mut self, node: &NodeName) {
         let Some(seen) = self.nodes.get_mut(node) else { return };
         if !seen.is_anew {
-            self.failures.retain(|step, _| step.split([' ', '@']).nth(1) != Some(node.as_str()));
+            self.failures.retain(|step, _| {
+                let is_about_machine = matches!(
+                    step,
+                    StepId::Ensure { .. } | StepId::Remove { .. } | StepId::EndReplacement { .. }
+                );
+                is_about_machine || step.node().as_ref() != Some(node)
+            });
         }
         seen.made_anew();
     }
 
     /// How often a step has failed at one call of the place. Who fails at another one than before has got further, or at least
     /// not stayed where it was; each call counts by itself, so that in the end pauses grow whatever happens.
-    pub fn failed_at(&self, step: &str, at: Option<&str>) -> u32 {
+    pub fn failed_at(&self, step: &StepId, at: Option<&str>) -> u32 {
         let Some(known) = self.failures.get(step) else { return 0 };
         // A provider may name no two calls alike.
         known.at.get(at.unwrap_or_default()).copied().unwrap_or(0).max(known.attempts / CALLS)
     }
 
     /// Takes in that a step failed.
-    pub fn failed(&mut self, step: &str, failed: Failed, now: Timestamp) {
-        let failure = self.failures.entry(step.to_owned()).or_insert(StepFailure {
+    pub fn failed(&mut self, step: &StepId, failed: Failed, now: Timestamp) {
+        let failure = self.failures.entry(step.clone()).or_insert(StepFailure {
             first: now,
             attempts: 0,
             at: BTreeMap::new(),
@@ -339,7 +354,7 @@ impl Observed {
     }
 
     /// Takes in that a step succeeded.
-    pub fn succeeded(&mut self, step: &str) {
+    pub fn succeeded(&mut self, step: &StepId) {
         self.failures.remove(step);
     }
 }
@@ -380,24 +395,25 @@ mod tests {
     #[test]
     fn each_call_counts_by_itself_until_the_step_succeeds() {
         let mut observed = Observed::default();
+        let step = StepId::ResolvePackages;
         let mut told = Vec::new();
         for at in
             [Some("make"), None, Some("make"), Some("tag"), Some("make"), Some("tag"), None, Some("open")]
         {
-            told.push(observed.failed_at("step", at));
+            told.push(observed.failed_at(&step, at));
             let failed = Failed { at: at.map(str::to_owned), ..Failed::default() };
-            observed.failed("step", failed, Timestamp(0));
+            observed.failed(&step, failed, Timestamp(0));
         }
         assert_eq!(told, [0, 0, 1, 0, 2, 1, 1, 0]);
-        assert_eq!(observed.failures["step"].attempts, 8);
+        assert_eq!(observed.failures[&step].attempts, 8);
         for number in 0..2_000 {
             let failed = Failed { at: Some(format!("call {number}")), ..Failed::default() };
-            observed.failed("step", failed, Timestamp(0));
+            observed.failed(&step, failed, Timestamp(0));
         }
-        assert!(observed.failed_at("step", Some("another")) > 8, "in the end it waits as long as can be");
-        assert!(observed.failures["step"].at.len() <= 33);
-        observed.succeeded("step");
-        assert_eq!(observed.failed_at("step", Some("make")), 0);
+        assert!(observed.failed_at(&step, Some("another")) > 8, "in the end it waits as long as can be");
+        assert!(observed.failures[&step].at.len() <= 33);
+        observed.succeeded(&step);
+        assert_eq!(observed.failed_at(&step, Some("make")), 0);
     }
 
     #[test]
@@ -405,10 +421,14 @@ mod tests {
         let mut observed = Observed::default();
         let node: NodeName = "agents-1".parse().expect("a name");
         observed.nodes.insert(node.clone(), NodeSeen::default());
-        let steps =
-            ["enroll agents-1", "publish agents-1@3", "enroll agents-11", "ensure here/machine/agents-1"];
+        let steps = [
+            StepId::Enroll { node: node.clone() },
+            StepId::Publish { node: node.clone(), generation: 3 },
+            StepId::Enroll { node: "agents-11".parse().expect("a name") },
+            StepId::Ensure { path: "here/machine/agents-1".parse().expect("a path") },
+        ];
         for left in [2, 4] {
-            for step in steps {
+            for step in &steps {
                 observed.failed(step, Failed::default(), Timestamp(0));
             }
             observed.made_anew(&node);

@@ -9,6 +9,8 @@
 //! What one machine says of the cluster's keys is believed only if most machines say it: a single one that was broken
 //! into does not choose whom all others trust.
 
+mod readmit;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourceKind, ResourcePath};
@@ -17,6 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::desired::Desired;
 use crate::observed::Observed;
+
+pub use readmit::{forecast_recover, plan_recover};
 
 /// How sure it is that a resource is what its label says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use castrum_model::manifest::{STATE_DIR, STORE_DIR};
 use castrum_model::names::{ComponentName, Role};
 use castrum_model::preflight::{ComponentDemands, Conflict, Demands, Served};
 
-use crate::lock::Lock;
+use crate::lock::Pins;
 
 #[cfg(test)]
 mod tests;
@@ -18,10 +18,10 @@ const UNPACKED: u64 = 4;
 const MIB: u64 = 1 << 20;
 
 /// What the nodes of `role` are asked for.
-pub fn of_role(role: Role, blueprint: &Blueprint, stack: &Stack, lock: &Lock) -> Demands {
+pub fn of_role(role: Role, blueprint: &Blueprint, stack: &Stack, pins: &Pins) -> Demands {
     let mut demands = Demands { ignored: blueprint.preflight.ignored.clone(), ..Demands::default() };
     for (name, component) in &stack.components {
-        let bundle = lock.components.get(name).and_then(|locked| locked.bundle.as_ref());
+        let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         let size = bundle.map_or(0, |bundle| bundle.size.div_ceil(MIB));
         let carried = component.roles.contains(&role);
         // Masters hand on what they do not carry themselves.

@@ -468,7 +468,7 @@ components:
         description: Seconds between two measurements.
         type: integer
         min: 1
-        # The check `collects` needs a first sample within the default `limits.settle`.
+        # The check `collects` needs a first sample within the default `timeouts.ready`.
         max: 120
         default: 5
       retention:

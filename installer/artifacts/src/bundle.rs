@@ -9,7 +9,7 @@ use castrum_config::stack::{DebSource, Source};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::LIBC;
-use castrum_planner::lock::LockedPackage;
+use castrum_model::package::LockedPackage;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 use tokio::sync::watch;
@@ -217,9 +217,8 @@ impl Work {
 
 /// Whether everything in the tree runs with the C library that nodes have.
 fn for_nodes(tree: &Tree) -> Result<(), ArtifactError> {
-    for (path, content, package) in tree.files() {
-        let needs = needed_libc(&|offset, buffer| tree.read_at(content, offset, buffer));
-        if let Some(needs) = needs.filter(|needs| *needs > LIBC) {
+    for (path, reader, package) in tree.files() {
+        if let Some(needs) = needed_libc(reader).filter(|needs| *needs > LIBC) {
             let (package, path) = (package.to_owned(), path.to_owned());
             return Err(ArtifactError::NewerLibc { package, path, needs });
         }

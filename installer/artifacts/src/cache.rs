@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
-use tempfile::{NamedTempFile, TempDir};
+use tempfile::{NamedTempFile, TempDir, TempPath};
 
-use super::ArtifactError;
+use super::{ArtifactError, atomic};
 
 /// A content-addressed folder on this machine.
 #[derive(Debug, Clone)]
@@ -112,25 +112,19 @@ impl Cache {
         if found != *wanted {
             return Err(ArtifactError::WrongDigest { name: name.to_owned(), wanted: wanted.clone(), found });
         }
-        self.name_it(&file, path, found, size)
+        let staged = TempPath::try_from_path(path).map_err(ArtifactError::file("read", path))?;
+        self.keep(NamedTempFile::from_parts(file, staged), found, size)
     }
 
-    /// Takes in a file that was hashed while it was written, and so has no other digest to be held against.
+    /// Stores a staged file as a blob. The caller has computed its digest and size.
     pub(crate) fn keep(
         &self,
         staged: NamedTempFile,
         digest: Digest,
         size: u64,
     ) -> Result<Blob, ArtifactError> {
-        let (file, path) = staged.into_parts();
-        self.name_it(&file, &path, digest, size)
-    }
-
-    /// Data first, name second: a crash in between leaves a nameless file and never a half blob.
-    fn name_it(&self, file: &File, from: &Path, digest: Digest, size: u64) -> Result<Blob, ArtifactError> {
-        file.sync_data().map_err(ArtifactError::file("written", from))?;
         let path = self.blob_path(&digest);
-        fs::rename(from, &path).map_err(ArtifactError::file("named", &path))?;
+        atomic::persist(staged, &path).map_err(ArtifactError::file("written", &path))?;
         Ok(Blob { digest, size })
     }
 
@@ -146,13 +140,9 @@ impl Cache {
     pub(crate) fn remember(&self, recipe: &Digest, blob: &Blob) -> Result<(), ArtifactError> {
         let path = self.root.join("recipes").join(recipe.as_str());
         let staging = self.staging()?;
-        let write = || -> io::Result<()> {
-            let mut file = NamedTempFile::new_in(staging.path())?;
-            writeln!(file, "{} {}", blob.digest, blob.size)?;
-            file.persist(&path)?;
-            Ok(())
-        };
-        write().map_err(ArtifactError::file("written", &path))
+        let mut file = staging.file()?;
+        let written = writeln!(file, "{} {}", blob.digest, blob.size);
+        written.and_then(|()| atomic::persist(file, &path)).map_err(ArtifactError::file("written", &path))
     }
 
     /// Removes staging folders whose owner is gone; the lock goes with the process, however it ended.

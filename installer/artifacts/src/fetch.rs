@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use castrum_config::stack::{Source, TarballSource};
 use castrum_model::names::{ComponentName, Digest};
-use castrum_planner::lock::LockedPackage;
+use castrum_model::package::LockedPackage;
 use futures_util::future;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::{self, MissedTickBehavior};

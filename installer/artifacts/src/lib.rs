@@ -14,17 +14,18 @@
 //! packages' own scripts would have done is declared in the stack instead.
 
 mod apt;
+pub mod atomic;
 mod bundle;
 mod cache;
 mod elf;
 mod error;
 mod fetch;
-mod order;
 mod pack;
 mod packages;
 mod paths;
 mod release;
 mod resolve;
+mod spec;
 mod tree;
 mod unpack;
 
@@ -37,9 +38,9 @@ pub use cache::Cache;
 pub use cache::digest_of;
 pub use error::ArtifactError;
 pub use fetch::fetch;
-pub use order::{Order, orders};
 pub use release::Lists;
 pub use resolve::resolve;
+pub use spec::{Order, orders};
 
 /// How far the work on one artifact has come.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,6 +2,8 @@
 //!
 //! Apt has already chosen which packages go together; the walk here only finds which of the chosen ones a component
 //! needs, given what its node has already.
+//!
+//! No `deb822` or `debversion` crate is used: they would replace only the splitting of lines, and no version is compared here.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use castrum_config::stack::Source;
 use castrum_model::names::ComponentName;
-use castrum_planner::lock::LockedPackage;
+use castrum_model::package::LockedPackage;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::packages::{self, Choice, Paragraph};

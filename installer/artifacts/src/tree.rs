@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
-use std::io::{self, Read, Write as _};
+use std::io::{self, Read, Seek, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt as _;
 
 use super::paths;
@@ -146,20 +146,14 @@ impl Tree {
         }
     }
 
-    /// Every file, with its content and the package that brings it.
-    pub(crate) fn files(&self) -> impl Iterator<Item = (&str, Content, &str)> {
+    /// Every file, with a reader of its content and the package that brings it.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (&str, SpoolReader<'_>, &str)> {
         self.nodes.iter().filter_map(|(path, (node, origin))| match node {
-            Node::File { content, .. } => Some((path.as_str(), *content, self.packages[*origin].as_str())),
+            Node::File { content, .. } => {
+                Some((path.as_str(), self.spool.reader(*content), self.packages[*origin].as_str()))
+            }
             Node::Folder { .. } | Node::Link { .. } => None,
         })
-    }
-
-    /// Reads a file's bytes at an offset; all of `buffer`, or an error.
-    pub(crate) fn read_at(&self, content: Content, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        if content.size.saturating_sub(offset) < buffer.len() as u64 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        self.spool.file.read_exact_at(buffer, content.offset + offset)
     }
 
     /// The first path that lies below something that is not a folder, with the packages of both.
@@ -310,26 +304,39 @@ impl Spool {
     }
 
     pub(crate) fn reader(&self, content: Content) -> SpoolReader<'_> {
-        SpoolReader { file: &self.file, offset: content.offset, left: content.size }
+        SpoolReader { file: &self.file, content, position: 0 }
     }
 }
 
 /// Reads one file's bytes out of the spool.
 pub(crate) struct SpoolReader<'a> {
     file: &'a File,
-    offset: u64,
-    left: u64,
+    content: Content,
+    position: u64,
 }
 
 impl Read for SpoolReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
-        let count = self.file.read_at(&mut buffer[..most], self.offset)?;
+        let left = self.content.size.saturating_sub(self.position);
+        let most = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+        let count =
+            self.file.read_at(&mut buffer[..most], self.content.offset.saturating_add(self.position))?;
         if count == 0 && most > 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.offset += count as u64;
-        self.left -= count as u64;
+        self.position += count as u64;
         Ok(count)
+    }
+}
+
+impl Seek for SpoolReader<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let position = match to {
+            SeekFrom::Start(position) => Some(position),
+            SeekFrom::End(delta) => self.content.size.checked_add_signed(delta),
+            SeekFrom::Current(delta) => self.position.checked_add_signed(delta),
+        };
+        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position)
     }
 }

@@ -1,5 +1,51 @@
-//! The `castrum` command line: arguments and views.
+//! The `castrum` command line. A command parses its arguments, calls `castrum_engine::ops`, and prints the result.
 
-pub mod cli;
-pub mod commands;
+mod args;
+mod commands;
+mod exit;
+mod interrupt;
+mod output;
+mod preferences;
+mod terminal;
 pub mod view;
+
+use std::io;
+use std::process::ExitCode;
+
+use castrum_engine::ops::ErrorClass;
+use clap::{CommandFactory as _, FromArgMatches as _};
+
+use args::Cli;
+
+/// The command line, for completions, and for tests of what the documentation says.
+pub fn command() -> clap::Command {
+    Cli::command()
+}
+
+/// Runs the program.
+pub fn main() -> ExitCode {
+    let parsed =
+        command().try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let (mut cli, matches) = match parsed {
+        Ok(parsed) => parsed,
+        Err(error) => {
+            let _ = error.print();
+            return ExitCode::from(if error.use_stderr() { ErrorClass::Usage.code() } else { exit::SUCCESS });
+        }
+    };
+    logging(cli.global.verbose);
+    let ended = args::refuse_ignored(&cli, &matches)
+        .and_then(|()| preferences::apply(&mut cli.global, &matches))
+        .and_then(|()| commands::run(&cli))
+        .unwrap_or_else(|error| exit::fail(&error, &cli.global));
+    ExitCode::from(exit::finish(ended, &cli.global))
+}
+
+fn logging(verbose: u8) {
+    use tracing_subscriber::EnvFilter;
+    let level = ["warn", "castrum=info,warn", "castrum=debug,info", "trace"][usize::from(verbose.min(3))];
+    let filter = EnvFilter::try_from_env("CASTRUM_LOG").unwrap_or_else(|_| EnvFilter::new(level));
+    // By default a failed write is reported with `eprintln!`, which panics when standard error is a closed pipe.
+    let logger = tracing_subscriber::fmt().log_internal_errors(false);
+    let _ = logger.with_env_filter(filter).with_writer(io::stderr).try_init();
+}

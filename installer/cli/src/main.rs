@@ -7,5 +7,5 @@ fn main() -> ExitCode {
     if let Some(code) = castrum_provider_local::maybe_run_node_init() {
         return code;
     }
-    castrum::cli::main()
+    castrum::main()
 }

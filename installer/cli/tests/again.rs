@@ -52,7 +52,7 @@ impl Place {
         self.run(&["plan", "--detailed-exitcode"], 0);
         let lock = fs::read_to_string(self.path("castrum.lock")).expect("a lock file");
         let lock: serde_json::Value = serde_json::from_str(&lock).expect("JSON");
-        lock["images"]["here"]["id"].as_str().expect("an image").to_owned()
+        lock["pins"]["images"]["here"]["id"].as_str().expect("an image").to_owned()
     }
 
     /// Runs it at a terminal. Once it asks, `meanwhile` happens, and then somebody says yes. What it said, and how it ended.
@@ -217,7 +217,7 @@ fn a_unit_that_never_starts_fails_apply_early_and_every_view_shows_its_log() {
     let place = Place(tempfile::tempdir().expect("a folder"));
     let broken =
         SMALL.replace("newestImage: image-1", "components: { docker: { start: 0, failingStarts: 1000 } }");
-    place.declare(&format!("{broken}limits: {{ settle: 1h }}\n"));
+    place.declare(&format!("{broken}timeouts: {{ ready: 1h }}\n"));
     let log = "\n  | simulated: the unit did not start\n";
     let (stdout, stderr) = place.run(&["apply", "--yes"], 22);
     let output = stdout + &stderr;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_agent::api::Limits;
 use castrum_agent::identity::{Identity, join};
-use castrum_engine::link::{ClientTls, Dial, Direct, LinkClass, LinkError, MasterClient, Stream};
+use castrum_engine::client::{ClientTls, Dial, Direct, LinkClass, LinkError, MasterClient, Stream};
 use castrum_model::names::{Digest, Role};
 use castrum_model::trust::{INSTALLER_DNS, node_dns, role_dns};
 use castrum_model::wire::{JoinAnswer, JoinDecision};

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
 
+#[expect(dead_code, reason = "these tests use only some of the transport's helpers")]
 #[path = "../../../providers/transport/tests/support/mod.rs"]
 mod support;
 
@@ -10,7 +11,7 @@ use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use castrum_engine::ssh::{Terminal, shell};
+use castrum_engine::fleet::shell::{Terminal, shell};
 use castrum_transport::{ExitStatus, Session};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};

@@ -174,3 +174,25 @@ fn a_run_survives_closed_pipes() {
         assert_eq!(status.expect("castrum runs").code(), Some(0), "{words:?}");
     }
 }
+
+#[test]
+fn a_lock_file_in_another_format_is_refused_with_the_next_step() {
+    let folder = folder(SMALL);
+    let path = folder.path().join("castrum.lock");
+    for (format, cause, hint) in [
+        (
+            1,
+            "an older version of Castrum wrote this lock file in format 1",
+            "run `castrum destroy` with that version",
+        ),
+        (3, "a newer version of Castrum wrote this lock file in format 3", "hint: upgrade Castrum"),
+    ] {
+        let lock = format!(r#"{{ "format_version": {format}, "cluster": "0123456789ab", "name": "small" }}"#);
+        std::fs::write(&path, &lock).expect("written");
+        let output = castrum(folder.path(), &["apply", "--yes"]).output().expect("castrum runs");
+        let text = said(&output).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert_eq!(output.status.code(), Some(1), "{text}");
+        assert!(text.contains(cause) && text.contains(hint), "{text}");
+        assert_eq!(std::fs::read_to_string(&path).expect("still there"), lock);
+    }
+}

@@ -94,7 +94,7 @@ fn a_group_is_scaled_in_the_blueprint_and_in_the_cluster() {
     assert_eq!(place.blueprint(), SMALL.replace("count: 3 ", "count: 1 "));
     assert_eq!(place.machines(), ["masters-1", "agents-1"]);
     let lock: serde_json::Value = serde_json::from_str(&place.lock()).expect("JSON");
-    let wanted = lock["availability"].as_object().expect("pins").keys().collect::<Vec<_>>();
+    let wanted = lock["state"]["cordons"].as_object().expect("pins").keys().collect::<Vec<_>>();
     assert_eq!(wanted, ["agents-1"], "what was wanted of who is gone is no wish about the next of its name");
     place.run(&["scale", "agents=4", "-y"], 0);
     assert_eq!(place.machines().len(), 5);
@@ -128,7 +128,7 @@ fn a_node_gets_another_machine() {
     }
     assert_ne!(created(&place), before);
     let lock = place.lock();
-    assert!(!lock.contains("replacing") && !lock.contains("availability"), "{lock}");
+    assert!(!lock.contains("replac") && !lock.contains("cordons"), "{lock}");
     place.run(&["plan", "--detailed-exitcode"], 0);
 }
 
@@ -185,7 +185,7 @@ fn machines_are_replaced_for_another_role_where_it_is_known_which_they_have() {
     let before = place.ids();
     let (path, known) = (place.0.path().join("castrum.lock"), place.lock());
     let mut unknown: serde_json::Value = serde_json::from_str(&known).expect("JSON");
-    for machines in unknown["machines"].as_object_mut().expect("machines").values_mut() {
+    for machines in unknown["state"]["applied_machines"].as_object_mut().expect("machines").values_mut() {
         assert!(machines.as_object_mut().expect("one").remove("role").is_some());
     }
     std::fs::write(&path, unknown.to_string()).expect("written");
@@ -202,7 +202,7 @@ fn machines_are_replaced_for_another_role_where_it_is_known_which_they_have() {
     assert!(told.contains("machines of agents that would have to be made anew"), "{told}");
     place.run(&["apply", "--yes"], 0);
     assert_eq!(others(&before, &place.ids()), ["agents-1", "agents-2", "edges-1"]);
-    assert!(!place.lock().contains("former_roles"), "{}", place.lock());
+    assert!(!place.lock().contains("previous_role"), "{}", place.lock());
     place.run(&["plan", "--detailed-exitcode"], 0);
 }
 
@@ -220,12 +220,12 @@ fn machines_are_replaced_by_such_of_newer_images_and_of_the_former_again() {
     }
     place.run(&["upgrade", "--images", "--check", "--detailed-exitcode"], 2);
     place.run(&["upgrade", "--images"], 64);
-    assert!(place.lock().contains("image-1") && !place.lock().contains("replacing"), "nobody said yes");
+    assert!(place.lock().contains("image-1") && !place.lock().contains("replac"), "nobody said yes");
     let told = place.run(&["upgrade", "--images", "--yes"], 0).1;
     assert!(told.contains("is asked to expel masters-3"), "{told}");
     let newer = place.ids();
     assert_eq!(others(&before, &newer).len(), 5);
-    assert!(!place.lock().contains("replacing"), "{}", place.lock());
+    assert!(!place.lock().contains("replac"), "{}", place.lock());
     let told = place.run(&["upgrade", "--images", "--yes"], 0).1;
     assert!(told.contains("Nothing is newer"), "{told}");
     place.run(&["rollback", "--images", "--yes"], 0);
@@ -235,7 +235,7 @@ fn machines_are_replaced_by_such_of_newer_images_and_of_the_former_again() {
     alone.declare(&PLACE.replace("count: 3", "count: 1").replace("image-1", "image-2"));
     let told = alone.run(&["upgrade", "--images", "--yes"], 24).1;
     assert!(told.contains("no other master is a member"), "{told}");
-    assert!(alone.lock().contains("image-1") && !alone.lock().contains("replacing"));
+    assert!(alone.lock().contains("image-1") && !alone.lock().contains("replac"));
     let told = alone.run(&["rollback", "--images", "--yes"], 1).1;
     assert!(told.contains("error"), "{told}");
 }
@@ -246,7 +246,7 @@ fn machines_are_replaced_by_what_somebody_said_yes_to_and_by_nothing_else() {
     let before = place.ids();
     place.declare(&PLACE.replace("4GiB", "8GiB"));
     place.run(&["node", "cordon", "agents-1"], 0);
-    assert!(!place.lock().contains("replacing"), "{}", place.lock());
+    assert!(!place.lock().contains("replac"), "{}", place.lock());
     assert!(place.run(&["plan"], 0).0.contains("recreate"), "it is told as long as it is not done");
     let told = place.run(&["keys", "rotate", "--yes"], 24).1;
     assert!(told.contains("machines of agents that would have to be made anew"), "{told}");
@@ -285,10 +285,11 @@ fn zones_of_a_site_that_are_listed_no_more_are_left_by_the_machines_in_them() {
 }
 
 /// Pins in the lock file that machines are replaced, as a run leaves it that ends before it does anything.
-fn pin(place: &Place, keys: &[&str], nodes: &[&str]) {
+fn pin(place: &Place, requested: bool, nodes: &[&str]) {
     let mut lock: serde_json::Value = serde_json::from_str(&place.lock()).expect("JSON");
-    for key in keys {
-        lock[key] = serde_json::json!(nodes);
+    for node in nodes {
+        lock["state"]["lifecycles"][node] =
+            serde_json::json!({ "phase": "replacement-pending", "requested": requested });
     }
     let text = serde_json::to_string_pretty(&lock).expect("JSON");
     std::fs::write(place.0.path().join("castrum.lock"), text).expect("written");
@@ -301,13 +302,13 @@ fn a_replacement_that_has_not_begun_is_taken_back() {
     let cancel = |node: &str, wanted| place.run(&["node", "replace", node, "--cancel"], wanted).1;
     assert!(cancel("agents-9", 64).contains("its nodes are agents-1, agents-2"));
     assert!(cancel("agents-1", 0).contains("No replacement of agents-1 is pinned"));
-    pin(&place, &["replacing", "named"], &["agents-1", "masters-2"]);
+    pin(&place, true, &["agents-1", "masters-2"]);
     place.run(&["plan", "--detailed-exitcode"], 2);
     assert!(cancel("masters-2", 0).contains("masters-2 keeps its machine"));
     let told = place.run(&["node", "replace", "agents-1", "--cancel", "-o", "json"], 0).0;
     let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
     assert_eq!(told, serde_json::json!({"format_version": 1, "node": "agents-1", "cancelled": true}));
-    assert!(!place.lock().contains("replacing") && !place.lock().contains("named"), "{}", place.lock());
+    assert!(!place.lock().contains("replac") && !place.lock().contains("requested"), "{}", place.lock());
     place.run(&["apply", "--yes"], 0);
     assert_eq!(others(&before, &place.ids()), Vec::<String>::new());
 }
@@ -321,13 +322,13 @@ fn a_replacement_that_has_begun_or_is_due_anyway_is_not_taken_back() {
     place.declare(&dead);
     let told = castrum(place.0.path(), &["node", "replace", "agents-1", "--yes"]);
     assert_ne!(told.status.code(), Some(0), "{told:?}");
-    assert!(place.lock().contains("parting"), "{}", place.lock());
+    assert!(place.lock().contains("replacing"), "{}", place.lock());
     assert!(cancel("agents-1").contains("agents-1 has begun to leave"));
     place.declare(PLACE);
     place.run(&["apply", "--yes"], 0);
-    assert!(!place.lock().contains("replacing") && !place.lock().contains("parting"), "{}", place.lock());
+    assert!(!place.lock().contains("replac") && !place.lock().contains("replacing"), "{}", place.lock());
     place.declare(&PLACE.replace("4GiB", "8GiB"));
-    pin(&place, &["replacing"], &["agents-2"]);
+    pin(&place, false, &["agents-2"]);
     let told = cancel("agents-2");
     assert!(told.contains("made otherwise than is declared"), "{told}");
     place.declare(PLACE);
@@ -342,13 +343,13 @@ fn images_gone_back_to_forget_nobody_who_was_named() {
     place.declare(&PLACE.replace("image-1", "image-2"));
     place.run(&["upgrade", "--images", "--yes"], 0);
     let read = |text: String| -> serde_json::Value { serde_json::from_str(&text).expect("JSON") };
-    let newer = read(place.lock())["images"].clone();
+    let newer = read(place.lock())["pins"]["images"].clone();
     place.run(&["rollback", "--images", "--yes"], 0);
     let before = place.ids();
-    pin(&place, &["replacing", "named"], &["agents-2"]);
+    pin(&place, true, &["agents-2"]);
     let mut lock = read(place.lock());
     // As it is where nobody was replaced since the upgrade: all are made from the image that is gone back to.
-    lock["previous_images"] = std::mem::replace(&mut lock["images"], newer);
+    lock["pins"]["previous_images"] = std::mem::replace(&mut lock["pins"]["images"], newer);
     std::fs::write(place.0.path().join("castrum.lock"), lock.to_string()).expect("written");
     place.run(&["rollback", "--images", "--yes"], 0);
     assert_eq!(others(&before, &place.ids()), ["agents-2"]);

@@ -57,7 +57,7 @@ impl Place {
     /// The sites that are looked at.
     fn sites(&self) -> Vec<String> {
         let lock = self.lock();
-        lock["sites"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect()
+        lock["pins"]["sites"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect()
     }
 
     /// The sites that something of the cluster is in, by the simulated world itself.
@@ -102,7 +102,7 @@ fn a_lock_file_that_tells_of_a_site_and_not_how_it_is_reached_is_no_reason_to_fo
     let place = Place::applied(THREE);
     place.declare(&THREE.replace("here:", "there:"));
     let mut lock = place.lock();
-    lock.as_object_mut().expect("an object").remove("sites").expect("pins");
+    lock["pins"].as_object_mut().expect("an object").remove("sites").expect("pins");
     std::fs::write(place.0.path().join("castrum.lock"), lock.to_string()).expect("written");
     let told = place.run(&["destroy", "--yes"], 24);
     assert!(told.contains("declare it again"), "{told}");
@@ -132,7 +132,7 @@ fn a_former_site_that_cannot_be_seen_or_had_is_told_until_somebody_forgets_it() 
     place.declare(&alone.replace("  agents: { role: agent, count: 2, site: there }\n", ""));
     let pin = |site: Value| {
         let mut lock = place.lock();
-        lock["sites"]["there"] = site;
+        lock["pins"]["sites"]["there"] = site;
         std::fs::write(place.0.path().join("castrum.lock"), lock.to_string()).expect("written");
     };
     pin(serde_json::json!({ "provider": "sim", "settings": { "faults": { "blind": 1 } } }));
@@ -171,7 +171,7 @@ fn another_place_under_the_name_of_a_site_is_refused() {
     place.declare(&at("one").replace("state:", "seed: 7, state:"));
     place.run(&["apply", "--yes"], 0);
     assert_eq!(
-        place.lock()["sites"]["here"]["settings"]["seed"],
+        place.lock()["pins"]["sites"]["here"]["settings"]["seed"],
         7,
         "other settings of the place are a change"
     );
@@ -183,8 +183,11 @@ fn another_place_under_the_name_of_a_site_is_refused() {
 fn a_site_of_other_machines_that_were_lent_is_not_the_former_one_under_another_name() {
     let place = Place(tempfile::tempdir().expect("a folder"));
     let lock = serde_json::json!({
-        "format_version": 1, "cluster": "0123456789ab", "name": "small",
-        "sites": { "rack1": { "provider": "ssh", "lent": { "masters-1": { "address": "127.0.0.1", "port": 1 } } } }
+        "format_version": 2,
+        "pins": {
+            "cluster_id": "0123456789ab", "cluster_name": "small",
+            "sites": { "rack1": { "provider": "ssh", "hosts": { "masters-1": { "address": "127.0.0.1", "port": 1 } } } }
+        }
     });
     std::fs::write(place.0.path().join("castrum.lock"), lock.to_string()).expect("written");
     let listed = |port: u16| {
@@ -268,7 +271,7 @@ fn destroy_lists_the_resources_before_it_asks() {
 #[test]
 fn a_site_with_another_identity_is_refused() {
     let place = Place::applied(&with_settings("account: prod"));
-    assert_eq!(place.lock()["sites"]["here"]["identity"], "prod");
+    assert_eq!(place.lock()["pins"]["sites"]["here"]["identity"], "prod");
     place.run(&["forget", "here", "--yes"], 64);
     place.declare(&with_settings("account: staging"));
     place.refuses(&OBSERVING, 24, "pins `prod`, but the provider reports `staging`");
@@ -315,7 +318,7 @@ fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
         ))
     };
     let place = Place::applied(&in_zone("a"));
-    let members = place.lock()["charters"].take();
+    let members = place.lock()["state"]["members"].take();
     place.declare(&in_zone("b"));
     let output = castrum(place.0.path(), &["apply", "--yes", "-o", "json"]);
     let events = String::from_utf8_lossy(&output.stdout);
@@ -323,7 +326,7 @@ fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
     let started = events.lines().filter(|event| event.contains("step-started")).collect::<String>();
     assert!(started.contains("ensure here/subnet/public-b"), "{started}");
     assert!(!started.contains("remove here/machine") && !started.contains("cordon"), "{started}");
-    assert_eq!(place.lock()["charters"], members);
+    assert_eq!(place.lock()["state"]["members"], members);
 }
 
 #[test]
@@ -336,6 +339,46 @@ fn a_changed_machine_setting_replaces_the_machines() {
     }
     place.run(&["apply", "--yes"], 0);
     place.run(&["plan", "--detailed-exitcode"], 0);
+}
+
+/// A blueprint with these site settings and these extra fields for the group `agents`.
+fn with_agents(settings: &str, fields: &str) -> String {
+    with_settings(settings).replace("count: 2", &format!("count: 2, {fields}"))
+}
+
+#[test]
+fn a_size_that_the_instance_type_overrides_replaces_no_machine() {
+    let settings = "instanceType: large, fixed: [cpus, memory]";
+    let place = Place::applied(&with_agents(settings, "size: { cpus: 2, memory: 4GiB }"));
+    place.declare(&with_agents(settings, "size: { cpus: 8, memory: 16GiB }"));
+    let plan = place.run(&["plan"], 0);
+    assert!(plan.contains("cpus of its machines, 2 -> 8 (live)") && !plan.contains("- machine"), "{plan}");
+    let events = place.run(&["apply", "--yes", "-o", "json"], 0);
+    assert!(!events.contains("remove here/machine"), "{events}");
+    place.run(&["plan", "--detailed-exitcode"], 0);
+}
+
+const CLOUD: &str = "cloud: true, zones: [a]";
+
+#[test]
+fn a_root_volume_grows_in_place_and_shrinks_by_replacing_the_machine() {
+    let place = Place::applied(&with_agents(CLOUD, "size: { disk: 30GiB }"));
+    for (size, is_replaced) in [(40, false), (20, true)] {
+        place.declare(&with_agents(CLOUD, &format!("size: {{ disk: {size}GiB }}")));
+        let plan = place.run(&["plan", "--detailed-exitcode"], 2);
+        assert_eq!(plan.contains("- machine in here: agents-1"), is_replaced, "{plan}");
+    }
+}
+
+#[test]
+fn a_data_volume_grows_in_place_and_shrinking_it_is_refused() {
+    let blueprint = |size: u32| with_agents(CLOUD, &format!("disks: [{{ size: {size}GiB, mount: /data }}]"));
+    let place = Place::applied(&blueprint(10));
+    place.declare(&blueprint(20));
+    assert!(!place.run(&["plan", "--detailed-exitcode"], 2).contains("- machine"));
+    place.run(&["apply", "--yes"], 0);
+    place.declare(&blueprint(10));
+    place.refuses(&["plan", "apply --yes"], 24, "has 20 GiB and cannot shrink to 10 GiB");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::project::Tenure;
+use crate::state::Tenure;
 
 /// How often somebody asked to stop. Clones ask the same.
 #[derive(Clone)]

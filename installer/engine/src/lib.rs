@@ -2,15 +2,13 @@
 
 pub mod backup;
 pub mod cancel;
+pub mod client;
 pub mod clock;
-pub mod engine;
 pub mod events;
 pub mod fleet;
 pub mod keyring;
-pub mod link;
+pub mod ops;
 pub mod pin;
-pub mod project;
-pub mod recover;
-pub mod ssh;
+pub mod reconcile;
+pub mod state;
 pub mod text;
-pub mod trust;

@@ -5,20 +5,20 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use castrum_artifacts::{
-    Apt, ArtifactError, Cache, Lists, Order, Progress, bundle_all, digest_of, fetch, orders, resolve,
+    Apt, ArtifactError, Cache, Lists, Order, Progress, bundle_all, digest_of, fetch, resolve,
 };
-use castrum_config::blueprint::StackChoice;
-use castrum_config::stack::{Source, Stack, StackFiles};
+use castrum_config::stack::{Source, Stack};
 use castrum_model::manifest::Blob;
-use castrum_model::names::{ComponentName, Digest, SiteName};
+use castrum_model::names::{ComponentName, SiteName};
 use castrum_model::os::RELEASE;
-use castrum_planner::change::upgraded;
+use castrum_model::package::LockedPackage;
 use castrum_planner::event::What;
-use castrum_planner::lock::{Lock, LockedComponent, LockedImage, LockedPackage, LockedStack};
+use castrum_planner::lock::{LockedComponent, LockedImage, LockedStack, Pins, upgraded};
+use castrum_planner::plan::{StepId, StepReason};
 use castrum_provider::Failure;
 
-use crate::engine::Sites;
 use crate::events::Events;
+use crate::reconcile::Sites;
 
 /// Why something cannot be pinned.
 #[derive(Debug, thiserror::Error)]
@@ -51,40 +51,40 @@ pub enum PinError {
 
 /// Pins what is not pinned, and brings what is pinned into the cache.
 pub async fn pin(
-    ((stack, files), choice): ((&Stack, &StackFiles), &StackChoice),
-    lock: &mut Lock,
+    stack: &Stack,
+    orders: &BTreeMap<ComponentName, Order>,
+    pins: &mut Pins,
     cache: &Cache,
     events: &Events,
 ) -> Result<(), PinError> {
-    pin_agent(lock, cache)?;
-    let orders = orders((stack, files), choice)?;
-    lock.components.retain(|name, _| orders.contains_key(name));
-    resolve_new(&orders, lock, cache, events).await?;
-    bundle_missing(&orders, lock, cache, events).await?;
+    pin_agent(pins, cache)?;
+    pins.components.retain(|name, _| orders.contains_key(name));
+    resolve_new(orders, pins, cache, events).await?;
+    bundle_missing(orders, pins, cache, events).await?;
     let (name, version, digest) = (stack.name.clone(), stack.version.clone(), stack.digest.clone());
-    lock.stack = Some(LockedStack { name, version, digest });
+    pins.stack = Some(LockedStack { name, version, digest });
     Ok(())
 }
 
 /// Resolves components anew (`chosen`; all that are pinned, if that is empty), with the lists that the archives have now, and
 /// pins what is found; what was pinned before is kept. Nothing is fetched.
 pub async fn resolve_anew(
-    (made_of, choice): ((&Stack, &StackFiles), &StackChoice),
-    lock: &mut Lock,
-    (chosen, apt): (&BTreeSet<ComponentName>, &Apt),
-    (cache, events): (&Cache, &Events),
+    mut orders: BTreeMap<ComponentName, Order>,
+    pins: &mut Pins,
+    chosen: &BTreeSet<ComponentName>,
+    cache: &Cache,
+    events: &Events,
 ) -> Result<BTreeSet<ComponentName>, PinError> {
-    let mut orders = orders(made_of, choice)?;
     let wanted = |name: &ComponentName, order: &Order| {
         matches!(order.source, Source::Deb(_)) && (chosen.is_empty() || chosen.contains(name))
     };
     orders.retain(|name, order| wanted(name, order));
-    let id = "look for newer packages".to_owned();
+    let id = StepId::CheckPackages;
     events.say(What::StepStarted {
         id: id.clone(),
-        reason: format!("{} components have packages", orders.len()),
+        reason: StepReason::PackagedComponents { count: orders.len() },
     });
-    let resolved = resolve(apt, cache, &orders, Lists::Fresh).await?;
+    let resolved = resolve(&Apt::default(), cache, &orders, Lists::Fresh).await?;
     let count: usize = resolved.values().map(Vec::len).sum();
     events.say(What::StepDone { id, outcome: format!("{count} packages") });
     let pinned = orders.into_iter().map(|(name, order)| {
@@ -92,42 +92,34 @@ pub async fn resolve_anew(
         let (source, release) = (Some(order.digest()), order.release);
         (name, LockedComponent { source, release, packages, bundle: None })
     });
-    Ok(upgraded(lock, pinned.collect()))
-}
-
-/// What each component of the stack is pinned by.
-pub fn sources(
-    (made_of, choice): ((&Stack, &StackFiles), &StackChoice),
-) -> Result<BTreeMap<ComponentName, Digest>, PinError> {
-    let orders = orders(made_of, choice)?;
-    Ok(orders.into_iter().map(|(name, order)| (name, order.digest())).collect())
+    Ok(upgraded(pins, pinned.collect()))
 }
 
 /// Pins the image of every site whose place has images of its own: a newer one that appears later changes nothing.
-pub async fn pin_images(sites: &Sites, lock: &mut Lock) -> Result<(), PinError> {
+pub async fn pin_images(sites: &Sites, pins: &mut Pins) -> Result<(), PinError> {
     let has_images = |site: &SiteName| sites.0.get(site).is_some_and(|provider| provider.images().is_some());
-    lock.images.retain(|site, image| has_images(site) && image.release == RELEASE);
+    pins.images.retain(|site, image| has_images(site) && image.release == RELEASE);
     for (site, provider) in &sites.0 {
-        let Some(images) = provider.images().filter(|_| !lock.images.contains_key(site)) else { continue };
+        let Some(images) = provider.images().filter(|_| !pins.images.contains_key(site)) else { continue };
         let found = images.find(RELEASE).await;
         let id = found.map_err(|source| PinError::Image { site: site.clone(), source })?;
-        lock.images.insert(site.clone(), LockedImage { release: RELEASE.to_owned(), id });
+        pins.images.insert(site.clone(), LockedImage { release: RELEASE.to_owned(), id });
     }
     Ok(())
 }
 
 /// Pins the newest image of every site whose place has images of its own, and keeps what was pinned before. The sites that
 /// have another one by that.
-pub async fn pin_newest_images(sites: &Sites, lock: &mut Lock) -> Result<BTreeSet<SiteName>, PinError> {
-    let mut newer = lock.clone();
+pub async fn pin_newest_images(sites: &Sites, pins: &mut Pins) -> Result<BTreeSet<SiteName>, PinError> {
+    let mut newer = pins.clone();
     newer.images.clear();
     pin_images(sites, &mut newer).await?;
     let mut moved = BTreeSet::new();
     for (site, image) in newer.images {
         if let Some(before) =
-            lock.images.insert(site.clone(), image.clone()).filter(|before| *before != image)
+            pins.images.insert(site.clone(), image.clone()).filter(|before| *before != image)
         {
-            lock.previous_images.insert(site.clone(), before);
+            pins.previous_images.insert(site.clone(), before);
             moved.insert(site);
         }
     }
@@ -142,16 +134,16 @@ pub fn agent_here() -> Option<Blob> {
 }
 
 /// Pins the node agent that is here.
-pub fn pin_agent(lock: &mut Lock, cache: &Cache) -> Result<(), PinError> {
-    lock.agent = Some(cache.adopt(&agent_program()?)?);
+pub fn pin_agent(pins: &mut Pins, cache: &Cache) -> Result<(), PinError> {
+    pins.agent = Some(cache.adopt(&agent_program()?)?);
     Ok(())
 }
 
 /// What is not pinned, or comes from another source by now. Whatever release is named, packages that are pinned make place for such of
 /// their own release: another one is for an upgrade to take.
-fn unpinned(orders: &BTreeMap<ComponentName, Order>, lock: &Lock) -> BTreeMap<ComponentName, Order> {
+fn unpinned(orders: &BTreeMap<ComponentName, Order>, pins: &Pins) -> BTreeMap<ComponentName, Order> {
     let new = orders.iter().filter_map(|(name, order)| {
-        let pinned = lock.components.get(name);
+        let pinned = pins.components.get(name);
         if pinned.is_some_and(|pinned| pinned.source.as_ref() == Some(&order.digest())) {
             return None;
         }
@@ -165,18 +157,18 @@ fn unpinned(orders: &BTreeMap<ComponentName, Order>, lock: &Lock) -> BTreeMap<Co
 
 async fn resolve_new(
     orders: &BTreeMap<ComponentName, Order>,
-    lock: &mut Lock,
+    pins: &mut Pins,
     cache: &Cache,
     events: &Events,
 ) -> Result<(), PinError> {
-    let new = unpinned(orders, lock);
+    let new = unpinned(orders, pins);
     if new.is_empty() {
         return Ok(());
     }
-    let id = "resolve packages".to_owned();
+    let id = StepId::ResolvePackages;
     events.say(What::StepStarted {
         id: id.clone(),
-        reason: format!("{} components are not pinned", new.len()),
+        reason: StepReason::UnpinnedComponents { count: new.len() },
     });
     let resolved = resolve(&Apt::default(), cache, &new, Lists::Held).await?;
     let count: usize = resolved.values().map(Vec::len).sum();
@@ -184,19 +176,19 @@ async fn resolve_new(
     for (name, order) in new {
         let packages = resolved.get(&name).cloned().unwrap_or_default();
         let (source, release) = (Some(order.digest()), order.release);
-        lock.components.insert(name, LockedComponent { source, release, packages, bundle: None });
+        pins.components.insert(name, LockedComponent { source, release, packages, bundle: None });
     }
     Ok(())
 }
 
 async fn bundle_missing(
     orders: &BTreeMap<ComponentName, Order>,
-    lock: &mut Lock,
+    pins: &mut Pins,
     cache: &Cache,
     events: &Events,
 ) -> Result<(), PinError> {
     let here = |name: &ComponentName| {
-        let bundle = lock.components.get(name).and_then(|locked| locked.bundle.as_ref());
+        let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         bundle.is_some_and(|bundle| cache.blob(&bundle.digest).is_some())
     };
     let wanted: BTreeMap<ComponentName, Order> = orders
@@ -208,17 +200,23 @@ async fn bundle_missing(
         return Ok(());
     }
     let packages =
-        |name: &ComponentName| lock.components.get(name).map(|l| l.packages.clone()).unwrap_or_default();
+        |name: &ComponentName| pins.components.get(name).map(|l| l.packages.clone()).unwrap_or_default();
     let locked: BTreeMap<ComponentName, Vec<LockedPackage>> =
         wanted.keys().map(|name| (name.clone(), packages(name))).collect();
-    let id = "fetch and bundle components".to_owned();
-    events
-        .say(What::StepStarted { id: id.clone(), reason: format!("{} bundles are not here", wanted.len()) });
+    let id = StepId::BuildBundles;
+    events.say(What::StepStarted {
+        id: id.clone(),
+        reason: StepReason::MissingBundles { count: wanted.len() },
+    });
     let listener = |progress: Progress| {
-        let id = format!("{:?} {}", progress.stage, progress.artifact).to_lowercase();
-        events.say(What::StepProgress { id, done: progress.done, total: progress.total });
+        let label = format!("{:?} {}", progress.stage, progress.artifact).to_lowercase();
+        events.say(What::StepProgress {
+            id: StepId::Transfer { label },
+            done: progress.done,
+            total: progress.total,
+        });
     };
-    for (release, names) in by_release(&locked, lock) {
+    for (release, names) in by_release(&locked, pins) {
         let apt = Apt::default().of_release(cache, release, Lists::Held).await?;
         let of_release = |name: &&ComponentName| names.contains(name);
         let some = |name: &ComponentName| (name.clone(), locked[name].clone());
@@ -231,7 +229,7 @@ async fn bundle_missing(
     let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
     events.say(What::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
     for (name, bundle) in bundles {
-        if let Some(locked) = lock.components.get_mut(&name) {
+        if let Some(locked) = pins.components.get_mut(&name) {
             take_bundle(&name, locked, bundle)?;
         }
     }
@@ -241,11 +239,11 @@ async fn bundle_missing(
 /// The components whose packages were taken from each release.
 fn by_release<'a>(
     locked: &'a BTreeMap<ComponentName, Vec<LockedPackage>>,
-    lock: &'a Lock,
+    pins: &'a Pins,
 ) -> BTreeMap<Option<&'a str>, BTreeSet<&'a ComponentName>> {
     let mut releases: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for name in locked.keys() {
-        let release = lock.components.get(name).and_then(|locked| locked.release.as_deref());
+        let release = pins.components.get(name).and_then(|locked| locked.release.as_deref());
         releases.entry(release).or_default().insert(name);
     }
     releases
@@ -274,7 +272,12 @@ fn agent_program() -> Result<PathBuf, PinError> {
 
 #[cfg(test)]
 mod tests {
+    use castrum_artifacts::orders;
+    use castrum_config::blueprint::StackChoice;
     use castrum_config::stacks;
+    use castrum_model::names::Digest;
+
+    use castrum_planner::lock::Lock;
 
     use super::*;
 
@@ -293,23 +296,24 @@ mod tests {
         let orders_of = |kept: &str, release| {
             let files = files(kept);
             let stack = Stack::read(&files).expect("valid");
-            orders((&stack, &files), &choice(release)).expect("orders")
+            orders(&stack, &files, &choice(release)).expect("orders")
         };
         let etcd: ComponentName = "etcd".parse().expect("a name");
-        let mut lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
-        let released = |orders: &BTreeMap<ComponentName, Order>, lock: &Lock| {
-            unpinned(orders, lock).remove(&etcd).map(|order| order.release)
+        let mut pins =
+            Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name")).pins;
+        let released = |orders: &BTreeMap<ComponentName, Order>, pins: &Pins| {
+            unpinned(orders, pins).remove(&etcd).map(|order| order.release)
         };
         let named = orders_of("usr/bin/etcd, usr/bin/etcdctl", Some("trixie"));
-        assert_eq!(released(&named, &lock), Some(Some("trixie".to_owned())), "nothing is pinned yet");
+        assert_eq!(released(&named, &pins), Some(Some("trixie".to_owned())), "nothing is pinned yet");
         let (name, version) = ("etcd-server".to_owned(), "3.4".to_owned());
         let (architecture, sha256) = ("amd64".to_owned(), Digest::of(b"etcd"));
         let packages = vec![LockedPackage { name, version, architecture, sha256, size: 1 }];
         let source = Some(named[&etcd].digest());
         let pinned = LockedComponent { source, packages, ..LockedComponent::default() };
-        lock.components.insert(etcd.clone(), pinned);
-        assert_eq!(released(&named, &lock), None);
+        pins.components.insert(etcd.clone(), pinned);
+        assert_eq!(released(&named, &pins), None);
         let edited = orders_of("usr/bin", Some("trixie"));
-        assert_eq!(released(&edited, &lock), Some(None), "the stack says otherwise, and nobody upgraded it");
+        assert_eq!(released(&edited, &pins), Some(None), "the stack says otherwise, and nobody upgraded it");
     }
 }

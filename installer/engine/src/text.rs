@@ -1,6 +1,10 @@
-//! Formats timestamps and untrusted text for messages.
+//! Formats timestamps, errors and untrusted text for messages.
 
+use castrum_config::stack::{Class, Undo};
 use castrum_model::names::Timestamp;
+use castrum_planner::change::Difference;
+use castrum_planner::safety::Breach;
+use castrum_provider::{Failure, FailureClass};
 
 /// What somebody else said is cut after this many characters.
 const LONGEST: usize = 2000;
@@ -36,4 +40,45 @@ pub fn is_hostile(char: char) -> bool {
 pub fn utc(at: Timestamp) -> String {
     let millis = i64::try_from(at.0 / 1000 * 1000).unwrap_or(i64::MAX);
     jiff::Timestamp::from_millisecond(millis).map_or_else(|_| at.0.to_string(), |at| at.to_string())
+}
+
+/// An error with its causes, in one line.
+pub fn chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        text.push_str(": ");
+        text.push_str(&cause.to_string());
+        source = cause.source();
+    }
+    text
+}
+
+/// Wraps an error in a local file as a step failure that is not retried.
+pub(crate) fn denied(error: &dyn std::error::Error) -> Failure {
+    Failure::new(FailureClass::Denied, chain(error))
+}
+
+/// Names the class of a change and, unless it is reversible, how far it can be undone.
+pub fn change_class(class: Class, undo: Undo) -> String {
+    match (class, undo) {
+        (Class::Forbidden, _) | (_, Undo::Reversible) => class.as_str().to_owned(),
+        _ => format!("{}, {}", class.as_str(), undo.as_str()),
+    }
+}
+
+/// `setting quotaBytes, 1 -> 2 (restart): its process reads it in etcd.env`.
+pub fn difference_sentence(difference: &Difference) -> String {
+    let ends = match (&difference.from, &difference.to) {
+        (Some(from), Some(to)) => format!(", {} -> {}", clean(from), clean(to)),
+        _ => String::new(),
+    };
+    let class = change_class(difference.class, difference.undo);
+    format!("{}{ends} ({class}): {}", clean(&difference.attribute.to_string()), clean(&difference.reason))
+}
+
+/// `round 2: edges-3 is away already (its agent has been silent); with edges-1 taken down as well, ...`.
+pub fn breach_sentence(breach: &Breach) -> String {
+    let round = breach.round.map_or_else(String::new, |round| format!("round {round}: "));
+    format!("{round}{}", clean(&breach.to_string()))
 }

@@ -1,11 +1,11 @@
 //! The decision itself: one pass over the manifest in boot order.
 
-mod attend;
+mod availability;
 mod drain;
-mod member;
+mod member_change;
+mod membership;
 mod reload;
 mod restore;
-mod seat;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +56,9 @@ pub struct Progress {
 pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decision {
     let drains = drain::awaits_drain(manifest, facts);
     let mut round = Round { manifest, facts, now, drains, decision: Decision::default() };
+    if facts.authorized_keys.as_ref().is_some_and(|keys| *keys != manifest.authorized_keys) {
+        round.want(Action::AuthorizeKeys);
+    }
     if round.is_held_back() {
         return round.decision;
     }
@@ -340,7 +343,7 @@ impl Round<'_> {
 
     fn settle(&mut self, component: &ComponentManifest, held: &HeldFacts, current: bool) {
         let name = &component.name;
-        if member::is_due(component, held) {
+        if membership::is_due(component, held) {
             return self.join(component, held, current);
         }
         let was_well = held.settled.as_ref() == Some(&component.process_digest());
@@ -427,10 +430,7 @@ impl Round<'_> {
     }
 
     fn switch_error(&self) -> Option<String> {
-        let node_wide = |action: &Action| {
-            matches!(action, Action::Equip { .. } | Action::Activate { .. } | Action::Reload { .. })
-        };
-        self.facts.attempts.iter().filter(|a| node_wide(&a.action)).find_map(|a| a.error.clone())
+        self.facts.attempts.iter().filter(|a| a.action.switches_node()).find_map(|a| a.error.clone())
     }
 
     fn say(&mut self, component: &ComponentName, phase: Phase, note: Option<String>) {

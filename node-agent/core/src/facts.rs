@@ -40,6 +40,8 @@ pub struct NodeFacts {
     /// The digest of the credentials that were laid down; `None`: the node has those that it joined with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
+    /// The installed keys from `access.authorizedKeys`; `None` on an existing host, whose logins Castrum does not manage.
+    pub authorized_keys: Option<Vec<String>>,
     /// Whether what the manifest makes otherwise is on probation.
     #[serde(default)]
     pub on_probation: bool,
@@ -116,6 +118,39 @@ pub struct UnitFacts {
     pub fixed: Option<Digest>,
 }
 
+/// What systemd reports about a unit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnitSnapshot {
+    /// Its state.
+    pub state: UnitState,
+    /// The state and sub-state as systemd spells them, for display only.
+    pub words: String,
+    /// Whether its process has exited and systemd is about to restart it.
+    pub awaits_restart: bool,
+    /// How often systemd restarted it.
+    pub restarts: u32,
+    /// The ID of its latest start; `None` if it was not started since boot.
+    pub invocation: Option<String>,
+    /// When it entered this state, by the wall clock.
+    pub since: Timestamp,
+    /// When it entered this state, by the monotonic clock.
+    pub since_boot: Timestamp,
+}
+
+impl Default for UnitSnapshot {
+    fn default() -> Self {
+        Self {
+            state: UnitState::Unknown,
+            words: "not known".to_owned(),
+            awaits_restart: false,
+            restarts: 0,
+            invocation: None,
+            since: Timestamp(0),
+            since_boot: Timestamp(0),
+        }
+    }
+}
+
 /// The state of a unit, as the service manager tells it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -181,6 +216,8 @@ pub enum Action {
         /// The tree's [`config_name`].
         tree: String,
     },
+    /// Installs the manifest's SSH keys in place of the previous ones.
+    AuthorizeKeys,
     /// Lay down what the node shows and trusts; the agent is started anew with it.
     Equip {
         /// The digest of the credentials.
@@ -291,6 +328,7 @@ impl Action {
             | Self::Seat { component, .. }
             | Self::Ask { component, .. } => Some(component),
             Self::Preflight { .. }
+            | Self::AuthorizeKeys
             | Self::Equip { .. }
             | Self::Activate { .. }
             | Self::Reload { .. }
@@ -303,6 +341,43 @@ impl Action {
         matches!(self, Self::Start { .. } | Self::Restart { .. } | Self::ReloadUnit { .. })
     }
 
+    /// The component whose cluster this action joins, and the epoch of that cluster.
+    pub fn joins(&self, manifest: &Manifest) -> Option<(&ComponentName, u64)> {
+        let (Self::Join { component } | Self::Restore { component, .. }) = self else { return None };
+        let named = manifest.components.iter().find(|other| other.name == *component)?;
+        Some((component, named.membership.as_ref()?.founding))
+    }
+
+    /// Whether this action and `other` must not run at the same time.
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
+        let collects = |action: &Self| matches!(action, Self::Collect { .. });
+        self == other
+            // Both rewrite `authorized_keys`.
+            || matches!((self, other), (Self::AuthorizeKeys, Self::Equip { .. }) | (Self::Equip { .. }, Self::AuthorizeKeys))
+            || collects(self)
+            || collects(other)
+            || (self.switches_node() && other.switches_node())
+            || self.locked_component().is_some_and(|component| other.locked_component() == Some(component))
+    }
+
+    /// Whether it is a step of switching the whole node to new files.
+    pub(crate) fn switches_node(&self) -> bool {
+        matches!(self, Self::Equip { .. } | Self::Activate { .. } | Self::Reload { .. })
+    }
+
+    /// The component whose process or membership it changes.
+    fn locked_component(&self) -> Option<&ComponentName> {
+        let only_files = matches!(
+            self,
+            Self::Fetch { .. }
+                | Self::Unpack { .. }
+                | Self::Account { .. }
+                | Self::Folder { .. }
+                | Self::Configure { .. }
+        );
+        self.component().filter(|_| !only_files)
+    }
+
     /// The word for it.
     pub fn as_str(&self) -> &'static str {
         match self {
@@ -312,6 +387,7 @@ impl Action {
             Self::Account { .. } => "account",
             Self::Folder { .. } => "folder",
             Self::Configure { .. } => "configure",
+            Self::AuthorizeKeys => "authorize-keys",
             Self::Equip { .. } => "equip",
             Self::Activate { .. } => "activate",
             Self::Reload { .. } => "reload",
@@ -398,4 +474,31 @@ pub fn set_name(manifest: &Manifest) -> String {
 pub fn units_digest(manifest: &Manifest) -> Digest {
     let units: Vec<_> = manifest.components.iter().map(|c| (&c.name, c.unit_digest())).collect();
     Digest::of(&serde_json::to_vec(&units).expect("units are plain data"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_independent_actions_run_concurrently() {
+        let exclude = Action::conflicts_with;
+        let etcd = || "etcd".parse().expect("a name");
+        let docker = || "docker".parse().expect("a name");
+        let digest = Digest::of(b"x");
+        let start = Action::Start { component: etcd(), process: digest.clone() };
+        let other = Action::Start { component: docker(), process: digest.clone() };
+        let join = Action::Join { component: etcd() };
+        let account = Action::Account { component: etcd(), account: "etcd".into() };
+        let activate = Action::Activate { set: "1-x".into() };
+        let reload = Action::Reload { units: digest };
+        let none = BTreeSet::new;
+        let collect =
+            Action::Collect { stores: none(), configs: none(), sets: none(), blobs: BTreeSet::new() };
+        assert!(exclude(&start, &start) && exclude(&start, &join) && exclude(&activate, &reload));
+        assert!(!exclude(&start, &other) && !exclude(&start, &activate) && !exclude(&account, &start));
+        for action in [&start, &account, &activate, &join] {
+            assert!(exclude(&collect, action) && exclude(action, &collect), "{action:?}");
+        }
+    }
 }

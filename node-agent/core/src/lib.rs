@@ -1,6 +1,10 @@
-//! What a node does next, as a pure function: the agent runs it on a machine, the simulator in memory.
+//! The node agent's state machine. It does no I/O and reads no clock, so the daemon and the simulator run the same code.
 //!
-//! A node that carries nothing yet is measured first (`Preflight`), and held back while its machine lacks something.
+//! [`NodeMachine`] accepts manifests, bakes changes, rolls them back, tracks actions and builds the node's status. Its
+//! [`NodeState`] survives a restart of the agent.
+//!
+//! In each round the machine calls [`decide`], a pure function from the manifest and the [`NodeFacts`] to the [`Action`]s that are
+//! due and the phase of each component:
 //!
 //! ```text
 //!            Fetch   Unpack, Account, Folder, Configure     Activate, Reload     Start, Restart      Join
@@ -9,28 +13,32 @@
 //!                                                                             └───────── unit failed ───────────┴─ failing ◀─┘
 //! ```
 //!
-//! [`NodeFacts`] is what the node looks like, [`decide`] says which [`Action`]s are due and how far each component is,
-//! and [`apply`] is what an action makes of the facts when it succeeds. Nothing that runs is restarted unless what its
-//! process reads has changed, or its data is to be replaced: then it is stopped for that, once. A process that can read
-//! again what has changed is told to (`ReloadUnit`).
+//! A node without components runs `Preflight` first, and installs nothing until that passes. A running process is restarted
+//! only if its inputs changed or its data is restored. A process that can reload its changed files is reloaded instead.
 
-mod agent;
-mod apply;
+mod bake;
+mod batch_rollback;
+mod crash_loop;
 mod decide;
+mod effects;
 mod facts;
-mod offer;
-mod probation;
-mod recall;
+mod generation;
+mod machine;
+mod self_update;
+mod state;
+mod status;
 #[cfg(test)]
 mod tests;
 
-pub use agent::{AgentDue, agent_due};
-pub use apply::{apply, begin, joins};
-pub use decide::{Decision, Progress, awaits_drain, decide, holds, runs};
+pub use bake::BakeOutcome;
+pub use decide::{Decision, Progress, decide, holds};
+pub use effects::apply_to_files;
 pub use facts::{
-    Action, Attempt, HeldFacts, NodeFacts, Restored, SetFacts, UnitFacts, UnitState, backoff, config_name,
-    desired_set, set_digest, set_name, store_name, units_digest,
+    Action, Attempt, HeldFacts, NodeFacts, Restored, SetFacts, UnitFacts, UnitSnapshot, UnitState,
+    config_name, desired_set, set_name, store_name,
 };
-pub use offer::{Offer, judge_offer};
-pub use probation::{Ill, Probation, Standing, changed, is_tried};
-pub use recall::{keeps_former, recalled, way_back};
+pub use generation::{Envelope, Offer, judge_offer};
+pub use machine::{Backend, ComponentObservation, NodeMachine, Now, Observation, Rejection, Round};
+pub use self_update::{AgentDue, agent_due};
+pub use state::{ComponentState, NodeState, STATE_FORMAT, StartIntent};
+pub use status::{initial_status, resume_status, update_status};

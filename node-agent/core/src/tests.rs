@@ -10,6 +10,8 @@ use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 use castrum_model::status::{CheckResult, Phase, Verdict};
 
 use super::*;
+use crate::bake::{Bake, changed, is_tried};
+use crate::effects::model::{apply, begin};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
@@ -49,7 +51,6 @@ fn component(text: &str, wave: u32, requires: &[&str], version: u32) -> Componen
 fn check(text: &str, every: u32) -> Check {
     Check {
         name: text.to_owned(),
-        description: "it answers".to_owned(),
         assert: Assertion::Tcp("127.0.0.1:1".to_owned()),
         every,
         timeout: 5,
@@ -79,6 +80,7 @@ fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> 
         recall: std::collections::BTreeMap::new(),
         incarnation: None,
         excused: BTreeSet::new(),
+        authorized_keys: Vec::new(),
         probation: None,
         availability: castrum_model::availability::Availability::Active,
         credentials: None,
@@ -446,7 +448,7 @@ fn what_stands_on_a_process_that_was_started_is_asked_anew() {
     assert_eq!(phases, [Phase::Settling, Phase::Settling, Phase::Settling, Phase::Healthy]);
 }
 
-mod lives;
+mod convergence;
 
 /// The pair, of which the lower is to be restored.
 fn restoring(generation: u64, role: Role, id: Option<&str>) -> Manifest {
@@ -502,8 +504,9 @@ fn an_agent_that_dies_while_data_is_replaced_goes_on_there() {
 
 const NONE: [&str; 0] = [];
 
+mod bake;
 mod digests;
 mod drains;
-mod members;
-mod probations;
+mod machine;
+mod membership;
 mod reloads;

@@ -6,17 +6,18 @@ pub(crate) mod assertion;
 mod history;
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use castrum_model::manifest::{Check, FAILING_CHECK_SECONDS};
-use castrum_model::names::{ComponentName, Timestamp};
+use castrum_model::names::ComponentName;
 use castrum_model::status::{CheckResult, Verdict};
 use rustls::ClientConfig;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
+use crate::backoff::below;
+use crate::clock::wall_clock;
 use assertion::Seen;
 use history::Change;
 pub use history::History;
@@ -128,16 +129,18 @@ impl Checks {
     }
 
     /// The last results of a component's checks.
-    pub fn results(&self, component: &ComponentName) -> BTreeMap<String, CheckResult> {
+    #[cfg(test)]
+    fn results(&self, component: &ComponentName) -> BTreeMap<String, CheckResult> {
         let own = self.running.iter().filter(|((name, _), _)| name == component);
         own.filter_map(|((_, check), running)| Some((check.clone(), running.result.clone()?))).collect()
     }
 
-    /// Those of them that are of `checks` as they are now, and of the processes that run now.
+    /// The last results of `checks`, unless a check or one of the processes has changed since.
     pub fn fresh_results(
         &self,
         component: &ComponentName,
-        (checks, invocations): (&[Check], &Invocations),
+        checks: &[Check],
+        invocations: &Invocations,
     ) -> BTreeMap<String, CheckResult> {
         let fresh = checks.iter().filter_map(|check| {
             let running = self.running.get(&(component.clone(), check.name.clone()))?;
@@ -213,15 +216,8 @@ impl Pace {
 
 /// A tenth more or less, so that a thousand nodes do not ask the same thing in the same instant.
 fn jittered(pause: Duration) -> Duration {
-    let chance = RandomState::new().hash_one(0_u8) % 200;
-    let permille = 900 + u32::try_from(chance).unwrap_or(100);
+    let permille = 900 + u32::try_from(below(200)).unwrap_or(100);
     pause * permille / 1000
-}
-
-/// The node's clock.
-pub(crate) fn wall_clock() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]
@@ -234,7 +230,6 @@ mod tests {
     fn check(path: &Path, every: u32) -> Check {
         Check {
             name: "file".to_owned(),
-            description: "the file is there".to_owned(),
             assert: Assertion::Exec(vec!["test".to_owned(), "-e".to_owned(), path.display().to_string()]),
             every,
             timeout: 5,
@@ -297,7 +292,7 @@ mod tests {
         assert!(!checks.is_pending());
         let first = checks.results(&etcd)["file"].clone();
         let fresh = |check: &Check, invocation: &str| {
-            checks.fresh_results(&etcd, (std::slice::from_ref(check), &started(invocation)))
+            checks.fresh_results(&etcd, std::slice::from_ref(check), &started(invocation))
         };
         assert_eq!(fresh(&check(&path, 30), "one").len(), 1);
         assert_eq!(fresh(&check(&path, 30), "two").len(), 0, "what it stands on was started anew");

@@ -1,22 +1,17 @@
-//! The loop: whatever happened, look, decide, act, and say how it is.
+//! The main loop. It drives the [`NodeMachine`], and performs the I/O that the machine asks for.
 //!
 //! ```text
-//! newer manifest · unit changed · check found · action ended · time to try again
+//! new manifest · unit changed · check result · action ended · wake-up time
 //!        │
 //!        ▼
-//!     look ──▶ decide (pure) ──▶ remember ──▶ begin actions ──▶ sync checks ──▶ say
+//!     observe ──▶ reconcile ──▶ spawn actions ──▶ sync checks ──▶ publish the status
 //! ```
-//! Actions run beside the loop and tell it when they ended. Two of them never touch the same process at once, and
-//! nothing runs beside the switch's clean-up.
+//! A round is synchronous. Actions, checks and journal reads run as tasks, and their results start the next round.
 
-mod beside;
-mod collect;
-mod crashes;
-mod due;
+mod agent_update;
+mod journal;
 mod peers;
-mod record;
-mod say;
-mod successor;
+mod status;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,120 +20,108 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castrum_agent_core::{
-    Action, Attempt, Decision, HeldFacts, NodeFacts, Probation, Standing, UnitFacts, UnitState, decide,
+    Action, BakeOutcome, ComponentObservation, HeldFacts, NodeMachine, Now, Observation, Rejection, Round,
 };
 use castrum_model::availability::Availability;
 use castrum_model::call::Call;
 use castrum_model::manifest::{ComponentManifest, Manifest, SignedManifest};
-use castrum_model::names::{ComponentName, Role, Timestamp};
-use castrum_model::preflight::{Measures, Report, judge};
-use castrum_model::status::{NodeStatus, Phase};
-use rustix::time::{ClockId, clock_gettime};
+use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
+use castrum_model::preflight::Measures;
+use castrum_model::status::NodeStatus;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 
-use crate::act::Actor;
-use crate::act::files::FileError;
-use crate::act::probe::probe;
-use crate::api::chain;
-use crate::checks::{Checks, History, wall_clock};
-use crate::ledger::{Book, Entry, LedgerError, Offers, Refusal};
-use crate::succession::trial::Succession;
-use beside::exclude;
-use crashes::Crashes;
+use crate::actions::Actor;
+use crate::actions::facts::probe;
+use crate::checks::{Checks, Due, History, Invocations};
+use crate::clock::{monotonic, wall_clock};
+use crate::error::chain;
+use crate::host::files::FileError;
+use crate::self_update::trial::Succession;
+use crate::state_file::{StateFile, StateFileError};
+use agent_update::Successor;
+use journal::read_journal;
 pub use peers::Peers;
-pub use say::{Speaker, first_status};
-use successor::Successor;
+use status::StatusPublisher;
+pub use status::first_status;
 use workload::Workload;
 
-/// How long an action that did its work is kept from being done again, if it should still be asked for.
-const FORGET_SUCCESS: u64 = 60_000;
+/// The pause after a failed round, in milliseconds.
+const RETRY_ROUND_MS: u64 = 5_000;
+/// How often a master deletes unused blobs while its manifest does not change, in milliseconds.
+const COLLECT_EVERY_MS: u64 = 3_600_000;
+/// How long a snapshot is kept after no manifest names it any more. Another node may be about to restore from it.
+const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
 
-/// How long an agent that came back may take until it has seen everything again, in milliseconds.
-const BLIND: u64 = 5000;
-
-/// Why one look at the node led to nothing.
+/// Why a round failed.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
     #[error("look at the node")]
-    Look(#[from] FileError),
+    Observe(#[from] FileError),
     #[error("write down what happened")]
-    Ledger(#[from] LedgerError),
+    Save(#[from] StateFileError),
 }
 
-/// How an action ended, and what it measured if that was what it is for.
-type Ended = (Action, Result<Option<Measures>, String>);
+/// An action that has ended.
+#[derive(Debug)]
+struct Ended {
+    action: Action,
+    /// A preflight returns its measurements.
+    result: Result<Option<Measures>, String>,
+}
 
-/// The node's own loop.
+/// The node's main loop.
 #[derive(Debug)]
 pub struct Converger {
     actor: Arc<Actor>,
-    book: Book,
-    offers: Offers,
+    machine: NodeMachine<StateFile>,
     checks: Checks,
-    crashes: Crashes,
+    journal_reads: JoinSet<(ComponentName, Vec<String>)>,
     workload: Workload,
-    speaker: Speaker,
+    status: StatusPublisher,
     accepted: watch::Sender<Option<Arc<Manifest>>>,
     succession: Succession,
     successor: Option<Successor>,
-    in_flight: BTreeSet<Action>,
-    attempts: BTreeMap<Action, Attempt>,
     ended: mpsc::UnboundedReceiver<Ended>,
     tell: mpsc::UnboundedSender<Ended>,
-    started: Timestamp,
-    wake_at: Option<Timestamp>,
     /// The generation that blobs were collected for, and when.
     collected: (u64, Timestamp),
-    comes_back: bool,
-    /// The change on probation.
-    probation: Option<Probation>,
-    /// Whether other credentials were laid down: this agent goes on with those that it was started with.
+    /// Whether new credentials were installed. The agent must restart to use them.
     equipped: bool,
 }
 
 impl Converger {
-    /// A loop that goes on from what `book` remembers. Accepted manifests are shown through `accepted`.
+    /// A loop that continues from the machine's saved state. It sends each manifest that it converges to through `accepted`.
     pub fn new(
         actor: Arc<Actor>,
-        book: Book,
+        mut machine: NodeMachine<StateFile>,
         succession: Succession,
-        (status, accepted): (watch::Sender<NodeStatus>, watch::Sender<Option<Arc<Manifest>>>),
+        status: watch::Sender<NodeStatus>,
+        accepted: watch::Sender<Option<Arc<Manifest>>>,
     ) -> Self {
         let (tell, ended) = mpsc::unbounded_channel();
         let history = History::open(actor.paths.history());
-        let checks = Checks::new(Arc::clone(&actor.tls.components), history);
-        let workload = Workload::new(Arc::clone(&actor.tls.components));
-        let speaker = Speaker::new(actor.paths.clone(), status);
-        let mut converger = Self {
+        machine.start(&status.borrow(), monotonic());
+        let converger = Self {
+            checks: Checks::new(Arc::clone(&actor.tls.components), history),
+            workload: Workload::new(Arc::clone(&actor.tls.components)),
+            status: StatusPublisher::new(actor.paths.clone(), status),
             actor,
-            book,
-            offers: Offers::default(),
-            checks,
-            crashes: Crashes::default(),
-            workload,
-            speaker,
+            machine,
+            journal_reads: JoinSet::new(),
             accepted,
             succession,
             successor: None,
-            in_flight: BTreeSet::new(),
-            attempts: BTreeMap::new(),
             ended,
             tell,
-            started: monotonic(),
-            wake_at: None,
             collected: (0, Timestamp(0)),
-            comes_back: false,
-            probation: None,
             equipped: false,
         };
-        converger.probation = converger.book.probation().map(|_| Probation::begun(monotonic()));
-        converger.comes_back = converger.speaker.has_spoken();
-        converger.adopt();
+        converger.announce_manifest();
         converger
     }
 
-    /// Converges until `stop` ends, or an agent is to be started in the place of this one: another, or with other
-    /// credentials. What runs on the node goes on then.
+    /// Converges until `stop` completes, another agent takes over, or the credentials change. Components keep running.
     pub async fn run(
         mut self,
         mut manifests: watch::Receiver<Option<SignedManifest>>,
@@ -147,28 +130,33 @@ impl Converger {
         let mut stop = std::pin::pin!(stop);
         let systemd = self.actor.systemd.clone();
         loop {
-            self.round();
-            let wake = instant(self.wake_at);
+            let wake = instant(self.round());
             tokio::select! {
                 () = &mut stop => return,
                 Ok(()) = manifests.changed() => {
                     let offered = manifests.borrow_and_update().clone();
-                    self.offered(offered);
+                    if let Some(signed) = offered && !self.yields_to(&signed) {
+                        self.accept(signed);
+                    }
                 }
                 () = systemd.changed() => {}
-                Some(ended) = self.ended.recv() => self.ended(ended),
-                turn = successor::turn(&mut self.successor) => {
+                Some(ended) = self.ended.recv() => self.finish(ended),
+                turn = agent_update::turn(&mut self.successor) => {
                     if self.turned(turn) {
                         return;
                     }
                 }
                 found = self.checks.found() => self.checks.note(found),
-                () = self.crashes.log_arrived(), if self.crashes.is_reading() => {}
-                counted = self.workload.counted() => self.workload.note(counted),
+                Some(read) = self.journal_reads.join_next() => {
+                    if let Ok((component, log)) = read {
+                        self.machine.set_log(&component, log);
+                    }
+                }
+                (component, count) = self.workload.counted() => self.workload.note(&component, count),
                 () = tokio::time::sleep_until(wake.into()) => {}
             }
             while let Ok(ended) = self.ended.try_recv() {
-                self.ended(ended);
+                self.finish(ended);
             }
             if self.equipped {
                 tracing::info!("is started anew with other credentials");
@@ -177,229 +165,124 @@ impl Converger {
         }
     }
 
-    fn offered(&mut self, offered: Option<SignedManifest>) {
-        let Some(signed) = offered else { return };
-        if !self.yields_to(&signed) {
-            self.take_up(signed);
-        }
-    }
-
-    fn take_up(&mut self, signed: SignedManifest) {
+    fn accept(&mut self, signed: SignedManifest) {
         let generation = signed.generation;
-        let taken = self.offers.take(signed, (&mut self.book, &self.actor.context.identity), monotonic());
-        match taken {
+        match self.machine.accept(signed, monotonic()) {
             Ok(true) => {
                 tracing::info!(generation, "accepted a manifest");
-                self.attempts.clear();
-                self.speaker.solved();
-                self.probation = self.book.probation().map(|_| Probation::begun(monotonic()));
-                self.adopt();
+                self.status.manifest_accepted();
+                self.announce_manifest();
             }
             Ok(false) => {}
-            // The next is for this machine: it comes when the installer has heard of it.
-            Err(refusal @ Refusal::OtherMachine(_)) => {
-                tracing::info!(generation, refusal = chain(&refusal), "passed over a manifest");
+            // The installer publishes a manifest for this machine once it has heard from it.
+            Err(rejection @ Rejection::OtherMachine(_)) => {
+                tracing::info!(generation, refusal = chain(&rejection), "passed over a manifest");
             }
-            Err(refusal) => {
-                tracing::error!(generation, refusal = chain(&refusal), "refused a manifest");
-                self.speaker.problem(chain(&refusal));
+            Err(rejection) => {
+                tracing::error!(generation, refusal = chain(&rejection), "refused a manifest");
+                self.status.manifest_failed(chain(&rejection));
             }
         }
     }
 
-    /// Lets everybody know the accepted manifest.
-    fn adopt(&mut self) {
-        let Some(manifest) = self.book.manifest() else { return };
+    /// Tells the API and the systemd client about a change of the manifest or of the installed components.
+    fn announce_manifest(&self) {
+        let Some(manifest) = self.machine.manifest() else { return };
         self.actor.context.adopt(&manifest.masters, &manifest.agent.digest);
-        let bare = self.book.ledger().components.is_empty();
+        let bare = self.machine.state().components.is_empty();
         self.actor.context.set_preflight(manifest.preflight.clone(), bare);
         self.accepted.send_replace(Some(Arc::clone(manifest)));
-        let carried = self.book.ledger().components.keys();
-        let wanted = manifest.components.iter().map(|c| &c.name);
-        self.actor.systemd.watch(carried.chain(wanted).cloned().collect());
+        self.actor.systemd.watch(self.machine.watched_components());
     }
 
-    fn round(&mut self) {
-        let now = monotonic();
-        if let Some(signed) = self.offers.due(now) {
-            self.take_up(signed);
+    /// Runs one round. Returns when to run the next one, unless an event comes first.
+    fn round(&mut self) -> Option<Timestamp> {
+        let now = now();
+        if let Some(signed) = self.machine.take_unsaved(now.monotonic) {
+            self.accept(signed);
         }
-        self.attempts.retain(|action, attempt| {
-            action.starts() || attempt.error.is_some() || now.since(attempt.last) < FORGET_SUCCESS
+        let Some(manifest) = self.machine.manifest().cloned() else {
+            self.status.report_blobs(self.actor.context.depot.held());
+            return self.machine.retry_unsaved_at();
+        };
+        let result = self.converge(manifest, now).map_err(|error| chain(&error));
+        let wake_at = result.clone().unwrap_or_else(|error| {
+            tracing::error!(error, "cannot converge");
+            Some(now.monotonic.plus(RETRY_ROUND_MS))
         });
-        self.wake_at = None;
-        match self.book.manifest().cloned() {
-            None => self.speaker.waits_for_manifest(self.actor.context.depot.held()),
-            Some(manifest) => {
-                let trouble = self.converge(&manifest, now).err();
-                if let Some(error) = &trouble {
-                    tracing::error!(error = chain(error), "cannot converge");
-                    self.wake_at = Some(now.plus(5000));
-                }
-                self.speaker.trouble(trouble.map(|error| chain(&error)));
-            }
-        }
-        self.wake_at = self.wake_at.into_iter().chain(self.offers.wake()).min();
+        self.status.round_ended(result.err());
+        wake_at.into_iter().chain(self.machine.retry_unsaved_at()).min()
     }
 
-    fn converge(&mut self, manifest: &Arc<Manifest>, now: Timestamp) -> Result<(), RoundError> {
-        self.resolve_intents()?;
-        self.drop_spent();
-        let facts = self.look(manifest)?;
-        let decision = decide(manifest, &facts, now);
-        self.remember(manifest, &decision)?;
-        self.wake_at = decision.wake_at;
-        if self.falls_back((&facts, &decision), now)? {
-            return Ok(());
+    fn converge(&mut self, manifest: Arc<Manifest>, now: Now) -> Result<Option<Timestamp>, RoundError> {
+        let systemd = &self.actor.systemd;
+        self.machine.resolve_starts(|name| systemd.is_fresh(name).then(|| systemd.snapshot(name)))?;
+        if let Err(error) = self.actor.context.drop_spent(SNAPSHOT_GRACE) {
+            tracing::warn!(error = chain(&error), "cannot drop the snapshots of restores that are over");
         }
-        let stable_at = self.crashes.observe(manifest, &facts, &decision, &self.actor.systemd);
-        self.wake_at = self.wake_at.into_iter().chain(stable_at).min();
-        // What the node may have to go back to is kept.
-        let kept = |action: &&Action| self.probation.is_some() && matches!(action, Action::Collect { .. });
-        let due: Vec<&Action> = decision.actions.iter().filter(|action| !kept(action)).collect();
-        for action in due {
-            self.begin(manifest, action)?;
-        }
-        self.workload.sync(&counted(manifest, (&facts, &decision)));
-        self.checks.sync(self.due_checks(manifest, &facts, &decision));
-        self.collect_relayed(manifest, &decision, now);
-        if self.still_blind(&facts, now) {
-            return Ok(());
-        }
-        self.speaker.say(
-            manifest,
-            &facts,
-            &decision,
-            (&self.book, &self.actor.systemd, &self.checks, &self.crashes),
-        );
-        self.checks.save_history();
-        Ok(())
-    }
-
-    /// Judges the change on probation. Whether the node goes back: then all is to be looked at anew.
-    fn falls_back(
-        &mut self,
-        (facts, decision): (&NodeFacts, &Decision),
-        now: Timestamp,
-    ) -> Result<bool, LedgerError> {
-        let (Some(probation), Some((before, next))) = (&mut self.probation, self.book.probation()) else {
-            return Ok(false);
+        let (generation, observation) = (manifest.generation, self.observe(manifest)?);
+        let Some(round) = self.machine.reconcile(observation, now)? else {
+            let why = self.machine.state().fell_back.as_ref().map(|rollback| rollback.why.to_string());
+            tracing::error!(generation, why, "went back to what ran before");
+            self.announce_manifest();
+            return Ok(Some(now.monotonic));
         };
-        match probation.judge((&before, &next), (facts, decision), now) {
-            Standing::GoesOn(until) => {
-                self.wake_at = Some(self.wake_at.map_or(until, |wake| wake.min(until)));
-                Ok(false)
+        match &round.bake {
+            Some(BakeOutcome::Passed) => tracing::info!(generation, "the change is good"),
+            Some(BakeOutcome::Stays(why)) => {
+                tracing::error!(generation, why = why.to_string(), "there is no way back to what ran before");
             }
-            Standing::Passed => {
-                tracing::info!(generation = next.generation, "the change is good");
-                self.book.passed()?;
-                self.probation = None;
-                Ok(false)
-            }
-            Standing::Stays(ill) => {
-                let why = ill.why;
-                tracing::error!(generation = next.generation, why, "there is no way back to what ran before");
-                self.book.passed()?;
-                self.probation = None;
-                Ok(false)
-            }
-            // The rollback records the journal. The end of the read starts the next round.
-            Standing::Failed(_) if self.crashes.is_reading() => Ok(false),
-            Standing::Failed(ill) => {
-                tracing::error!(generation = next.generation, why = ill.why, "went back to what ran before");
-                let log = ill.component.as_ref().map(|name| self.crashes.log(name)).unwrap_or_default();
-                self.book.fall_back(ill, log, wall_clock())?;
-                self.probation = None;
-                self.attempts.clear();
-                self.adopt();
-                self.wake_at = Some(now);
-                Ok(true)
+            _ => {}
+        }
+        for component in round.manifest.components.iter().filter(|c| round.read_logs.contains(&c.name)) {
+            let (name, unit) = (component.name.clone(), component.unit_name());
+            self.journal_reads.spawn(async move { (name, read_journal(&unit).await) });
+        }
+        for action in &round.decision.actions {
+            if self.machine.begin_action(&round, action)? {
+                self.spawn(&round.manifest, action);
             }
         }
-    }
+        self.workload.sync(&workloads_to_count(&round));
+        self.checks.sync(self.due_checks(&round));
+        self.collect_relayed_blobs(&round, now.monotonic);
 
-    /// Tells what became of starts that were asked for by an agent that died, or whose job went wrong.
-    fn resolve_intents(&mut self) -> Result<(), LedgerError> {
-        let open = self.book.ledger().components.iter().filter(|(_, entry)| entry.intent.is_some());
-        let open: Vec<_> = open.map(|(name, _)| name.clone()).collect();
-        for name in open {
-            let unit = self.actor.systemd.snapshot(&name);
-            let asked =
-                self.in_flight.iter().any(|action| action.starts() && action.component() == Some(&name));
-            if !asked && self.actor.systemd.is_fresh(&name) {
-                self.book.update_entry(&name, |entry| entry.resolve(&unit))?;
-            }
+        let pending = self.checks.is_pending() || self.workload.is_pending();
+        let warm_up_until = self.machine.warming_up(&round, pending, now.monotonic);
+        if warm_up_until.is_none() {
+            self.status.report(&self.machine, &round, self.actor.systemd.is_connected());
+            self.checks.save_history();
         }
-        Ok(())
+        Ok(round.wake_at.into_iter().chain(warm_up_until).min())
     }
 
-    fn look(&self, manifest: &Manifest) -> Result<NodeFacts, FileError> {
-        let held = |(name, entry): (&_, &Entry)| {
-            let unit = self.actor.systemd.snapshot(name);
-            let unit = UnitFacts {
-                state: unit.state,
-                restarts: unit.restarts,
-                since: unit.since_boot,
-                started_with: entry.started.clone(),
-                fixed: entry.fixed.clone(),
-            };
-            let component = manifest.components.iter().find(|component| component.name == *name);
+    fn observe(&self, manifest: Arc<Manifest>) -> Result<Observation, FileError> {
+        let observe = |name: ComponentName| {
+            let component = manifest.components.iter().find(|component| component.name == name);
             let checks = component.map_or_else(BTreeMap::new, |component| {
-                self.checks.fresh_results(name, (&component.checks, &self.invocations(manifest, component)))
+                self.checks.fresh_results(&name, &component.checks, &self.invocations(&manifest, component))
             });
-            let (settled, restored) = (entry.settled.clone(), entry.restored.clone());
-            let Entry { wave, member, founding, joining, asked, seated, .. } = *entry;
-            let workload = self.workload.of(name);
-            let held = HeldFacts {
-                wave,
-                unit,
-                member,
-                founding,
-                joining,
-                asked,
-                workload,
-                settled,
-                restored,
-                seated,
-                checks,
-            };
-            (Clone::clone(name), held)
+            let (unit, workload) = (self.actor.systemd.snapshot(&name), self.workload.of(&name));
+            (name, ComponentObservation { unit, checks, workload })
         };
-        let ledger = self.book.ledger();
-        Ok(NodeFacts {
-            blobs: self.actor.context.depot.held(),
-            pinned: self.actor.context.agents().into_iter().chain(self.coming()).collect(),
-            units_loaded: ledger.units_loaded.clone(),
-            components: ledger.components.iter().map(held).collect(),
-            preflight: ledger.preflight.clone(),
-            on_probation: self.probation.is_some(),
-            attempts: self.attempts.values().cloned().collect(),
-            ..probe(&self.actor.paths, manifest)?
-        })
+        let components = self.machine.watched_components().into_iter().map(observe).collect();
+        let mut files = probe(&self.actor.paths, &manifest)?;
+        files.blobs = self.actor.context.depot.held();
+        files.pinned = self.actor.context.agents().into_iter().chain(self.coming()).collect();
+        Ok(Observation { manifest, files, components, reading_logs: !self.journal_reads.is_empty() })
     }
 
-    /// Writes down who is healthy for the first time, and forgets what it took.
-    fn remember(&mut self, manifest: &Manifest, decision: &Decision) -> Result<(), LedgerError> {
-        for component in &manifest.components {
-            if decision.phases.get(&component.name).is_none_or(|progress| progress.phase != Phase::Healthy) {
-                continue;
-            }
-            let process = component.process_digest();
-            self.attempts.retain(|action, _| action.component() != Some(&component.name));
-            let fixed = component.fixed_digest();
-            self.book.update_entry(&component.name, |entry| {
-                (entry.settled, entry.fixed) = (Some(process), fixed);
-            })?;
+    /// Performs an action that the machine has recorded as begun.
+    fn spawn(&self, manifest: &Arc<Manifest>, action: &Action) {
+        // The preflight's listeners must release the component's ports first.
+        let binds_ports = matches!(action, Action::Start { .. } | Action::Restart { .. })
+            || action.joins(manifest).is_some();
+        if let Some(component) = action.component().filter(|_| binds_ports) {
+            self.actor.context.listeners.close(component);
         }
-        Ok(())
-    }
-
-    fn begin(&mut self, manifest: &Arc<Manifest>, action: &Action) -> Result<(), LedgerError> {
-        if self.in_flight.iter().any(|other| exclude(other, action)) {
-            return Ok(());
+        if matches!(action, Action::Activate { .. }) {
+            self.announce_manifest();
         }
-        self.before(manifest, action)?;
-        self.in_flight.insert(action.clone());
         tracing::info!(component = action.component().map(tracing::field::display), "{}", action.as_str());
         let (actor, manifest, action, tell) =
             (Arc::clone(&self.actor), Arc::clone(manifest), action.clone(), self.tell.clone());
@@ -410,87 +293,93 @@ impl Converger {
             };
             let result = result.map_err(|error| chain(&error));
             // The loop is gone only when the agent ends.
-            drop(tell.send((action, result)));
+            drop(tell.send(Ended { action, result }));
         });
-        Ok(())
     }
 
-    fn ended(&mut self, (action, result): Ended) {
-        self.in_flight.remove(&action);
-        let result = result.and_then(|measures| match measures {
-            Some(measures) => self.measured(&measures),
-            None => self.after(&action).map_err(|error| chain(&error)),
-        });
-        if let Err(error) = &result {
-            if matches!(action, Action::Equip { .. }) {
-                self.speaker.problem(error.clone());
+    fn finish(&mut self, Ended { action, result }: Ended) {
+        match (self.machine.finish_action(&action, result, now()), &action) {
+            (None, Action::Equip { .. }) => self.equipped = true,
+            (None, Action::Forget { .. }) => self.announce_manifest(),
+            (None, _) => {}
+            (Some(error), _) => {
+                tracing::warn!(
+                    component = action.component().map(tracing::field::display),
+                    error,
+                    "{}",
+                    action.as_str()
+                );
+                if matches!(action, Action::Equip { .. }) {
+                    self.status.manifest_failed(error);
+                }
             }
-            tracing::warn!(
-                component = action.component().map(tracing::field::display),
-                error,
-                "{}",
-                action.as_str()
-            );
         }
-        let count = self.attempts.get(&action).map_or(0, |attempt| attempt.count) + 1;
-        let attempt = Attempt { action: action.clone(), count, last: monotonic(), error: result.err() };
-        self.attempts.insert(action, attempt);
     }
 
-    /// Writes down what the machine lacks. An error as long as that keeps everything back.
-    fn measured(&mut self, measures: &Measures) -> Result<(), String> {
-        let Some(manifest) = self.book.manifest().cloned() else { return Ok(()) };
-        let Some(preflight) = &manifest.preflight else { return Ok(()) };
-        let before = self.book.ledger().preflight.as_ref().filter(|report| report.of == preflight.of);
-        let report = Report {
-            of: preflight.of.clone(),
-            at: wall_clock(),
-            attempt: before.map_or(0, |report| report.attempt) + 1,
-            lacks: judge(&preflight.demands, measures),
-            // Whoever says it tells.
-            holds: false,
-        };
-        let lacks = report.errors_beside(&manifest.excused).any(|_| measures.bare);
-        let lacks = report.summary().filter(|_| lacks);
-        let written = self.book.update(|ledger| ledger.preflight = Some(report));
-        written.map_err(|error| chain(&error))?;
-        lacks.map_or(Ok(()), Err)
+    fn due_checks(&self, round: &Round) -> Vec<(ComponentName, Due)> {
+        let mut due = Vec::new();
+        for component in round.manifest.components.iter().filter(|c| self.machine.runs_checks(round, c)) {
+            let invocations = self.invocations(&round.manifest, component);
+            due.extend(component.checks.iter().map(|check| {
+                (component.name.clone(), Due { check: check.clone(), invocations: invocations.clone() })
+            }));
+        }
+        due
     }
 
-    /// Whether an agent that came back has not seen again what the one before it had: until then, what that one said
-    /// stands.
-    fn still_blind(&mut self, facts: &NodeFacts, now: Timestamp) -> bool {
-        let unknown = facts.components.values().any(|held| held.unit.state == UnitState::Unknown);
-        let end = self.started.plus(BLIND);
-        self.comes_back &= now < end && (unknown || self.checks.is_pending() || self.workload.is_pending());
-        if self.comes_back {
-            self.wake_at = Some(self.wake_at.map_or(end, |wake| wake.min(end)));
+    /// Identifies the current process of a component and of its dependencies. Check results are valid only for these processes.
+    fn invocations(&self, manifest: &Manifest, component: &ComponentManifest) -> Invocations {
+        let below = manifest.below(&component.name);
+        let invocation = |name: &ComponentName| self.actor.systemd.snapshot(name).invocation;
+        let mut all: Invocations = below.into_iter().map(|name| (name.clone(), invocation(name))).collect();
+        // A reload invalidates the results too.
+        if let (false, Some(own)) = (component.reload.is_empty(), all.get_mut(&component.name)) {
+            let entry = self.machine.state().components.get(&component.name);
+            let read = entry.and_then(|entry| entry.started.as_ref()).map(Digest::short);
+            *own = own.take().map(|own| format!("{own} {}", read.unwrap_or_default()));
         }
-        self.comes_back
+        all
+    }
+
+    /// On a master, deletes the blobs that no manifest names, once a generation has settled. Recent blobs are spared, so this is
+    /// repeated later.
+    fn collect_relayed_blobs(&mut self, round: &Round, now: Timestamp) {
+        let Round { manifest, decision, .. } = round;
+        let settled = decision.actions.is_empty() && decision.wake_at.is_none() && self.machine.is_idle();
+        let (generation, at) = self.collected;
+        let collected = generation == manifest.generation && now.since(at) < COLLECT_EVERY_MS;
+        if manifest.role != Role::Master || !settled || collected {
+            return;
+        }
+        self.collected = (manifest.generation, now);
+        let bundles = manifest.components.iter().filter_map(|component| component.bundle.as_ref());
+        let restores = manifest.components.iter().filter_map(|component| component.restore.as_ref());
+        let snapshots = restores.map(|restore| &restore.snapshot);
+        let own: BTreeSet<Digest> = bundles.chain(snapshots).map(|blob| blob.digest.clone()).collect();
+        if let Err(error) = self.actor.context.collect(&own) {
+            tracing::warn!(error = chain(&error), "cannot collect blobs");
+        }
     }
 }
 
-/// What is counted: the workload of a node that is drained, once a master has made it so.
-fn counted<'a>(
-    manifest: &'a Manifest,
-    (facts, decision): (&NodeFacts, &Decision),
-) -> BTreeMap<&'a ComponentName, &'a Call> {
-    let drained = |held: &HeldFacts| held.member && held.asked.is(Availability::Drained);
-    let due = |component: &'a Arc<ComponentManifest>| {
-        let calls = component.availability.as_ref()?;
-        let drained = facts.components.get(&component.name).is_some_and(drained);
-        drained.then_some((&component.name, &calls.workload))
-    };
-    let said = decision.availability.as_ref();
-    let wanted = said.is_some_and(|said| said.want == Availability::Drained) && manifest.role != Role::Master;
-    manifest.components.iter().filter(|_| wanted).filter_map(due).collect()
+/// The components whose tasks are counted: those in which a master has drained this node.
+fn workloads_to_count(round: &Round) -> BTreeMap<&ComponentName, &Call> {
+    let wants_drained =
+        round.decision.availability.as_ref().is_some_and(|status| status.want == Availability::Drained);
+    if !wants_drained || round.manifest.role == Role::Master {
+        return BTreeMap::new();
+    }
+    let is_drained = |held: &HeldFacts| held.member && held.asked.is(Availability::Drained);
+    let drained = round
+        .manifest
+        .components
+        .iter()
+        .filter(|c| round.facts.components.get(&c.name).is_some_and(is_drained));
+    drained.filter_map(|c| Some((&c.name, &c.availability.as_ref()?.workload))).collect()
 }
 
-/// Milliseconds since boot: time for pauses, which nobody can set. The service manager tells times by it as well.
-fn monotonic() -> Timestamp {
-    let now = clock_gettime(ClockId::Monotonic);
-    let (seconds, nanos) = (u64::try_from(now.tv_sec), u64::try_from(now.tv_nsec));
-    Timestamp(seconds.unwrap_or_default() * 1000 + nanos.unwrap_or_default() / 1_000_000)
+fn now() -> Now {
+    Now { monotonic: monotonic(), wall: wall_clock() }
 }
 
 /// The instant of `at`; a long time from now without one.

@@ -4,7 +4,7 @@
 //! calls has an address. `localhost` is 127.0.0.1.
 
 use std::future::Future;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
+
+use crate::host::net::parse_host;
 
 /// How long connecting and the TLS handshake may take together.
 const CONNECT: Duration = Duration::from_secs(3);
@@ -206,7 +208,8 @@ impl Endpoint {
         let connect = if let Some(socket) = &target.socket {
             Connect::Unix(socket.into())
         } else {
-            let host = address(bare).ok_or_else(|| bad("its host is neither an address nor `localhost`"))?;
+            let host =
+                parse_host(bare).ok_or_else(|| bad("its host is neither an address nor `localhost`"))?;
             Connect::Tcp((host, uri.port_u16().unwrap_or(usual)).into())
         };
         let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
@@ -236,10 +239,6 @@ impl Endpoint {
         let stream = connector.connect_with(server.clone(), stream, limited).await;
         Ok(Box::new(stream.map_err(|source| HttpError::Tls { to: self.name.clone(), source })?))
     }
-}
-
-fn address(host: &str) -> Option<IpAddr> {
-    if host == "localhost" { Some(Ipv4Addr::LOCALHOST.into()) } else { host.parse().ok() }
 }
 
 /// Whatever bytes can go both ways over.

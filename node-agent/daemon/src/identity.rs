@@ -4,11 +4,11 @@
 //! boot.json ──load──▶ Identity ──join::prepare──▶ node.key, request ──join::accept──▶ node.crt ──tls──▶ Tls
 //! ```
 
-mod anchors;
-pub mod anew;
-pub mod equip;
+pub(crate) mod authorized_keys;
 pub mod join;
-mod logins;
+mod pki_files;
+pub mod rotation;
+pub(crate) mod trust_store;
 mod verifier;
 
 use std::collections::BTreeMap;
@@ -30,31 +30,22 @@ use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use zeroize::Zeroizing;
+
+use crate::host::files::{FileError, read_if_there};
+use crate::paths::Paths;
 
 /// A node talks to few others; remembered sessions are memory.
 const REMEMBERED_SESSIONS: usize = 16;
 /// Certificate and key of an agent that was admitted anew, in one file, so that both change in one step.
-const ANEW_FILE: &str = "agent.pem";
+pub(crate) const ANEW_FILE: &str = "agent.pem";
 
 /// Why a node does not know who it is, or cannot prove it.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// A file could not be read.
-    #[error("read `{}`", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// A file could not be written.
-    #[error("write `{}`", path.display())]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: io::Error,
-    },
+    /// A file could not be read or written.
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The boot file is not JSON, or not what it should be.
     #[error("understand `{}`", path.display())]
     Boot {
@@ -148,8 +139,6 @@ pub struct Identity {
     pub role: Role,
     /// Which machine of that name.
     pub incarnation: u64,
-    /// The unix second from which on its token is worth nothing.
-    pub expires: u64,
     /// The masters as they were when the machine was made.
     pub masters: Vec<Peer>,
     /// The digest of the agent's own blob.
@@ -205,7 +194,6 @@ impl Identity {
             node: boot.node,
             role: boot.role,
             incarnation: boot.incarnation,
-            expires: boot.expires,
             masters: boot.masters,
             agent: boot.agent,
             api_port: boot.api_port,
@@ -216,14 +204,9 @@ impl Identity {
         })
     }
 
-    /// Where the agent keeps its own state.
-    pub fn state_dir(&self) -> PathBuf {
-        state_dir(&self.root)
-    }
-
-    /// Where key and certificates are.
-    pub fn pki_dir(&self) -> PathBuf {
-        self.state_dir().join("pki")
+    /// The layout of this node's files.
+    pub fn paths(&self) -> Paths {
+        Paths::new(&self.root)
     }
 
     /// The node's address inside the cluster: the one that it has towards a master.
@@ -243,7 +226,7 @@ impl Identity {
     pub fn tls(&self) -> Result<Option<Tls>, IdentityError> {
         let Some(mut tls) = self.node_tls()? else { return Ok(None) };
         // Components reject an agent's node certificate as a client certificate.
-        if let Some(local) = self.read_pki(anchors::LOCAL_FILE)? {
+        if let Some(local) = self.read_pki(trust_store::LOCAL_FILE)? {
             tls.components = self.tls_from(&local, &local)?.components;
         }
         Ok(Some(tls))
@@ -251,9 +234,7 @@ impl Identity {
 
     fn node_tls(&self) -> Result<Option<Tls>, IdentityError> {
         let Some(joined) = self.read_pki("node.crt")? else { return Ok(None) };
-        let key_path = self.pki_dir().join("node.key");
-        let key = fs::read(&key_path).map_err(|source| IdentityError::Read { path: key_path, source })?;
-        let joined = self.tls_from(&joined, &zeroize::Zeroizing::new(key));
+        let joined = self.tls_from(&joined, &self.require_pki("node.key")?);
         let Some(anew) = self.read_pki(ANEW_FILE)? else { return joined.map(Some) };
         let own = self.tls_from(&anew, &anew)?;
         Ok(Some(match joined {
@@ -279,16 +260,16 @@ impl Identity {
         all.into_iter().filter_map(|(what, validity)| Some((what, validity?))).collect()
     }
 
-    fn read_pki(&self, name: &str) -> Result<Option<zeroize::Zeroizing<Vec<u8>>>, IdentityError> {
-        let path = self.pki_dir().join(name);
-        match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(IdentityError::Read { path, source }),
-            Ok(content) => Ok(Some(zeroize::Zeroizing::new(content))),
-        }
+    pub(crate) fn read_pki(&self, name: &str) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityError> {
+        Ok(read_if_there(&self.paths().pki().join(name))?.map(Zeroizing::new))
     }
 
-    fn tls_from(&self, certificate: &[u8], key: &[u8]) -> Result<Tls, IdentityError> {
+    fn require_pki(&self, name: &str) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
+        let path = self.paths().pki().join(name);
+        Ok(Zeroizing::new(fs::read(&path).map_err(FileError::of("read", &path))?))
+    }
+
+    pub(crate) fn tls_from(&self, certificate: &[u8], key: &[u8]) -> Result<Tls, IdentityError> {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(certificate)
             .collect::<Result<_, _>>()
             .map_err(|source| IdentityError::Pem { what: "node's certificate", source })?;
@@ -298,7 +279,7 @@ impl Identity {
             let client = client_builder(roots)?.with_client_auth_cert(chain.clone(), key.clone_key());
             let mut client = client.map_err(IdentityError::Tls)?;
             client.resumption = Resumption::in_memory_sessions(REMEMBERED_SESSIONS);
-            Ok(Arc::new(client))
+            Ok::<_, IdentityError>(Arc::new(client))
         };
         let mut wider = self.roots()?;
         for former in &self.former {
@@ -356,19 +337,14 @@ impl Identity {
 }
 
 fn read_boot(root: &Path) -> Result<BootConfig, IdentityError> {
-    let path = state_dir(root).join("boot.json");
-    let text = fs::read(&path).map_err(|source| IdentityError::Read { path: path.clone(), source })?;
+    let path = Paths::new(root).boot();
+    let text = fs::read(&path).map_err(FileError::of("read", &path))?;
     serde_json::from_slice(&text).map_err(|source| IdentityError::Boot { path, source })
 }
 
 fn certificates(what: &'static str, all: &[String]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let all = all.iter().map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()));
     all.collect::<Result<_, _>>().map_err(|source| IdentityError::Pem { what, source })
-}
-
-/// Where the agent keeps its own state, under `root`.
-pub(crate) fn state_dir(root: &Path) -> PathBuf {
-    root.join("var/lib/castrum")
 }
 
 fn client_builder(

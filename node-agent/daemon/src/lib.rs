@@ -1,26 +1,30 @@
-//! The node agent: one static binary that converges one machine.
+//! The node agent: one static binary that converges one machine to its manifest.
 //!
-//! It is the same loop as the installer's, on one machine: facts are looked at, the pure
-//! [`decide`](castrum_agent_core::decide) says what is due, and a thin `act` does it. Everything runs on one
-//! thread; what would block for long is given a short-lived one.
+//! [`converge`] observes the node, asks [`castrum_agent_core`] what to do, and runs the resulting [`actions`]. [`api`]
+//! connects the node to the masters, and [`service`] starts both. Everything runs on one thread, except for blocking disk
+//! work, which gets a short-lived thread of its own.
 
-pub mod act;
+pub mod actions;
 pub mod api;
+pub mod artifact_store;
+mod backoff;
 pub mod checks;
+mod client;
+mod clock;
+mod cluster;
 pub mod converge;
-pub mod depot;
+pub mod error;
+pub mod host;
 pub mod http;
 pub mod identity;
-pub mod ledger;
-pub mod measure;
 pub mod paths;
+mod preflight;
+pub mod recovery;
+mod relay;
+pub mod self_update;
 pub mod service;
-pub mod succession;
+pub mod state_file;
+mod sync;
 
 /// The version of this agent.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// An error and all that it came from, in a line.
-pub fn chain(error: &dyn std::error::Error) -> String {
-    api::chain(error)
-}

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use castrum_agent::paths::Paths;
-use castrum_agent::{depot, identity, service, succession};
+use castrum_agent::{artifact_store, identity, recovery, self_update, service};
 
 const USAGE: &str = "\
 The Castrum node agent.
@@ -52,17 +52,16 @@ fn main() -> ExitCode {
             identity::join::accept_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
         }
         ["join", "renew"] => {
-            identity::equip::renew_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
+            identity::rotation::renew_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
         }
-        ["join", "anew"] => {
-            identity::anew::anew_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
-        }
-        ["check", offered] => succession::check_command(paths.root(), offered).map_err(Into::into),
+        ["join", "anew"] => recovery::anew_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into),
+        ["check", offered] => self_update::check_command(paths.root(), offered).map_err(Into::into),
         ["depot", "put", digest] => {
-            depot::put_command(paths.root(), digest, &mut io::stdin().lock()).map_err(Into::into)
+            artifact_store::put_command(paths.root(), digest, &mut io::stdin().lock()).map_err(Into::into)
         }
         ["depot", "has", _, ..] => {
-            depot::has_command(paths.root(), &arguments[2..], &mut io::stdout().lock()).map_err(Into::into)
+            artifact_store::has_command(paths.root(), &arguments[2..], &mut io::stdout().lock())
+                .map_err(Into::into)
         }
         ["--version"] => print(format!("castrum-agent {}\n", castrum_agent::VERSION).as_bytes()),
         ["--help" | "help"] => print(USAGE.as_bytes()),
@@ -71,7 +70,7 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("castrum-agent: {}", castrum_agent::chain(&*error));
+            eprintln!("castrum-agent: {}", castrum_agent::error::chain(&*error));
             ExitCode::FAILURE
         }
     }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use castrum_model::boot::AGENT_FILE;
-use castrum_model::names::{ComponentName, Digest};
+use castrum_model::names::ComponentName;
 
 /// The layout of a node's files.
 #[derive(Debug, Clone)]
@@ -100,11 +100,6 @@ impl Paths {
     /// The content-addressed store of blobs.
     pub fn depot(&self) -> PathBuf {
         self.state().join("depot")
-    }
-
-    /// A blob of the depot.
-    pub fn blob(&self, digest: &Digest) -> PathBuf {
-        self.depot().join(digest.as_str())
     }
 
     /// On masters: the newest manifest of each node.

@@ -2,7 +2,6 @@
 
 use std::future::Future;
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +11,18 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::act::files::FileError;
-use crate::act::systemd::Systemd;
-use crate::act::{Actor, probe};
+use crate::actions::{Actor, facts};
 use crate::api::{self, ApiError, Context};
 use crate::converge::{Converger, Peers, first_status};
+use crate::error::chain;
+use crate::host::files::FileError;
+use crate::host::net::bind_any;
+use crate::host::systemd::Systemd;
 use crate::identity::join::until_admitted;
 use crate::identity::{Identity, IdentityError, Tls};
-use crate::ledger::{Book, LedgerError};
 use crate::paths::Paths;
-use crate::succession::trial::{self, Succession};
+use crate::self_update::trial::{self, Succession};
+use crate::state_file::{StateFile, StateFileError};
 
 /// Why the agent cannot run.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +35,7 @@ pub enum ServiceError {
     Tidy(#[from] FileError),
     /// What it remembers cannot be used.
     #[error("remember")]
-    Ledger(#[from] LedgerError),
+    Ledger(#[from] StateFileError),
     /// What came of the agent before it cannot be told.
     #[error("find out which agent this is")]
     Succession(#[source] FileError),
@@ -78,7 +79,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     let mut stop = std::pin::pin!(stop);
     let identity = Identity::load(paths.root())?;
     tracing::info!(node = %identity.node, cluster = %identity.cluster, "this node");
-    probe::tidy(paths)?;
+    facts::tidy(paths)?;
     let succession = Succession::open(paths).map_err(ServiceError::Succession)?;
     if !succession.is_on_trial() {
         tell_ready();
@@ -87,23 +88,26 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
         tls = until_admitted(&identity) => tls?,
         () = &mut stop => return Ok(()),
     };
-    converge((paths, identity), tls, succession, stop).await
+    converge(paths, identity, tls, succession, stop).await
 }
 
 async fn converge(
-    (paths, identity): (&Paths, Arc<Identity>),
+    paths: &Paths,
+    identity: Arc<Identity>,
     tls: Tls,
     succession: Succession,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServiceError> {
-    let book = Book::open(&paths.ledger(), &identity)?;
+    let machine = StateFile::open(&paths.ledger(), &identity)?;
     let (say, said) = watch::channel(first_status(&identity, paths, &succession));
     // The newest manifest is asked for at each start, also if it is held: it says which agent shall run.
     let (offer, offered) = watch::channel(None);
     let (accept, accepted) = watch::channel(None);
     let peers = Arc::new(Peers::new(tls.clone(), accepted));
     let context = Context::new(Arc::clone(&identity), tls.clone(), peers, said)?;
-    let listener = listen(identity.api_port).await?;
+    let port = identity.api_port;
+    let listener =
+        bind_any(port, TcpListener::bind).await.map_err(|source| ServiceError::Listen { port, source })?;
     let systemd = Systemd::default();
     let actor = Actor { paths: paths.clone(), context: Arc::clone(&context), tls, systemd: systemd.clone() };
     tokio::spawn(systemd.run());
@@ -111,7 +115,7 @@ async fn converge(
     let trial = succession.is_on_trial().then(|| paths.clone());
     tokio::spawn(come_up(Arc::clone(&context), trial, offer));
     tokio::spawn(api::report(context));
-    Converger::new(Arc::new(actor), book, succession, (say, accept)).run(offered, stop).await;
+    Converger::new(Arc::new(actor), machine, succession, say, accept).run(offered, stop).await;
     tracing::info!("ended; what runs on this node goes on");
     Ok(())
 }
@@ -123,27 +127,13 @@ async fn come_up(context: Arc<Context>, trial: Option<Paths>, offer: watch::Send
         context.is_heard().await;
         api::answers(&context).await;
         if let Err(error) = trial::pass(&paths) {
-            tracing::error!(error = crate::chain(&error), "cannot end the trial of this agent");
+            tracing::error!(error = chain(&error), "cannot end the trial of this agent");
             return;
         }
         tracing::info!("this agent has come up in the place of the one before it");
         tell_ready();
     }
     api::follow(context, offer).await;
-}
-
-/// Listens on all addresses of both families; of the old one only where the new one is switched off.
-async fn listen(port: u16) -> Result<TcpListener, ServiceError> {
-    let both = TcpListener::bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))).await;
-    match both {
-        Ok(listener) => Ok(listener),
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            Err(ServiceError::Listen { port, source: error })
-        }
-        Err(_) => TcpListener::bind(SocketAddr::from(([0, 0, 0, 0], port)))
-            .await
-            .map_err(|source| ServiceError::Listen { port, source }),
-    }
 }
 
 fn ended_by_signal() -> io::Result<impl Future<Output = ()>> {

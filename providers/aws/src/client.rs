@@ -9,7 +9,7 @@ use aws_config::{BehaviorVersion, Region};
 use aws_smithy_http_client::tls;
 use castrum_provider::Failure;
 
-use crate::place::invalid;
+use crate::failure::invalid;
 use crate::settings::Settings;
 
 /// How long a connection may take, and one call.

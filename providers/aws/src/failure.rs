@@ -158,11 +158,6 @@ fn classify(code: &str, status: u16) -> (FailureClass, Option<&'static str>) {
     }
 }
 
-/// Whether it is the credentials that are refused, and not one call.
-pub(crate) fn is_about_credentials(failure: &Failure) -> bool {
-    failure.hint.as_deref() == Some(CREDENTIALS)
-}
-
 /// What the service said, without the part of it that only the service can read.
 fn message(operation: &str, code: &str, text: &str) -> String {
     let text = text.split("Encoded authorization failure").next().unwrap_or_default().trim();
@@ -241,6 +236,32 @@ pub(crate) trait AsStatus {
 impl AsStatus for aws_sdk_ec2::config::http::HttpResponse {
     fn status(&self) -> u16 {
         self.status().as_u16()
+    }
+}
+
+pub(crate) fn not_ready(message: String) -> Failure {
+    Failure::new(FailureClass::NotReady, message)
+}
+
+pub(crate) fn invalid(message: String) -> Failure {
+    Failure::new(FailureClass::Invalid, message)
+}
+
+pub(crate) fn not_ours(message: String) -> Failure {
+    Failure::new(FailureClass::NotOurs, message)
+}
+
+/// A name that exists already without our label on it.
+pub(crate) fn taken_name(what: &str, name: &str) -> Failure {
+    not_ours(format!("the {what} `{name}` exists already, and is not this cluster's"))
+        .with_hint("remove it if nobody needs it")
+}
+
+/// Treats "not found" from a delete call as success.
+pub(crate) fn gone(deleted: Result<(), Fault>) -> Result<(), Failure> {
+    match deleted {
+        Err(fault) if fault.is(NOT_FOUND) => Ok(()),
+        deleted => Ok(deleted?),
     }
 }
 

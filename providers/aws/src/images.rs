@@ -4,22 +4,13 @@ use async_trait::async_trait;
 use aws_sdk_ec2::types::{Image, ImageState};
 use castrum_provider::{Failure, Images};
 
-use crate::failure::fault;
+use crate::failure::{fault, invalid};
 use crate::list::filter;
-use crate::place::{Place, invalid, lock};
 use crate::settings::ImageName;
+use crate::site::{Place, Root, lock};
 
 /// The release that machines start from where nothing names an image.
 const RELEASE: &str = "debian-12";
-
-/// The root disk of an image.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Root {
-    /// Its name.
-    pub(crate) device: String,
-    /// How large it is at the least, in GiB.
-    pub(crate) gib: i32,
-}
 
 #[async_trait]
 impl Images for Place {

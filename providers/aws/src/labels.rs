@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use aws_sdk_ec2::types::{ResourceType, Tag, TagSpecification};
 use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
 
@@ -14,7 +15,7 @@ const STATE: &str = "castrum-state";
 /// The ID of the resource itself. A copy has another ID than its copied tag says, which proves that Castrum did not create it.
 const ID: &str = "castrum-id";
 /// The value of [`ID`] from the call that creates a resource until the end of its `ensure`.
-pub(crate) const PENDING: &str = "pending";
+const PENDING: &str = "pending";
 /// What the console of the service shows.
 const NAME: &str = "Name";
 
@@ -114,6 +115,21 @@ impl Label {
             _ => Some("its tag `Name` is another one than it was made with"),
         }
     }
+}
+
+/// Tags in the words of the service.
+pub(crate) fn ec2_tags(tags: &Tags) -> Vec<Tag> {
+    tags.iter().map(|(key, value)| Tag::builder().key(*key).value(value).build()).collect()
+}
+
+/// Tags that a thing has from the call on that makes it.
+pub(crate) fn tagged(kind: ResourceType, tags: &Tags) -> TagSpecification {
+    TagSpecification::builder().resource_type(kind).set_tags(Some(ec2_tags(tags))).build()
+}
+
+/// The tags for creating a resource that proves its ownership by the ID tag; `Place::retag` completes them.
+pub(crate) fn pending(kind: ResourceType, tags: &Tags) -> TagSpecification {
+    tagged(kind, &with_id(tags.clone(), PENDING))
 }
 
 #[cfg(test)]

@@ -2,16 +2,17 @@
 
 use aws_sdk_ec2::types::{
     Address, Filter, Instance, InstanceState, InstanceStateName, InternetGateway, KeyPairInfo, NatGateway,
-    PlacementGroup, Reservation, ResourceType, RouteTable, SecurityGroup, Subnet, Tag, TagSpecification,
-    Volume, Vpc,
+    PlacementGroup, Reservation, RouteTable, SecurityGroup, Subnet, Tag, Volume, Vpc,
 };
 use castrum_model::names::ResourcePath;
 use castrum_provider::{CLUSTER_LABEL, Failure, RESOURCE_LABEL};
 
 use crate::failure::fault;
-use crate::labels::{Label, PENDING, Tags, with_id};
-use crate::machine::INSTANCE;
-use crate::place::{Place, lock};
+use crate::labels::Label;
+use crate::site::{Place, lock};
+
+/// The part name of a machine's instance, used in its tags and its client token.
+pub(crate) const INSTANCE: &str = "instance";
 
 /// One thing of ours, as it was listed.
 #[derive(Debug, Clone)]
@@ -51,21 +52,6 @@ pub(crate) fn filter(name: &str, value: &str) -> Filter {
 pub(crate) fn living() -> Filter {
     let living = ["pending", "running", "stopping", "stopped"].map(str::to_owned).to_vec();
     Filter::builder().name("instance-state-name").set_values(Some(living)).build()
-}
-
-/// Tags in the words of the service.
-pub(crate) fn ec2_tags(tags: &Tags) -> Vec<Tag> {
-    tags.iter().map(|(key, value)| Tag::builder().key(*key).value(value).build()).collect()
-}
-
-/// Tags that a thing has from the call on that makes it.
-pub(crate) fn tagged(kind: ResourceType, tags: &Tags) -> TagSpecification {
-    TagSpecification::builder().resource_type(kind).set_tags(Some(ec2_tags(tags))).build()
-}
-
-/// The tags for creating a resource that proves its ownership by the ID tag; [`Place::retag`] completes them.
-pub(crate) fn pending(kind: ResourceType, tags: &Tags) -> TagSpecification {
-    tagged(kind, &with_id(tags.clone(), PENDING))
 }
 
 /// The resources that Castrum created, without copies that merely carry their tags.

@@ -1,35 +1,20 @@
 //! The provider `aws`: machines of Amazon EC2 and what they stand on, for one site of one cluster, as an executable that
 //! speaks the provider protocol.
 
-mod address;
-mod attach;
-mod balancer;
-mod balancers;
 mod client;
 mod failure;
-mod firewall;
 mod images;
-mod key;
 mod labels;
-mod launch;
 mod list;
-mod look;
-mod machine;
-mod nat;
-mod network;
-mod place;
-mod placement;
-mod power;
+mod observe;
 mod preflight;
 mod provider;
-mod range;
-mod resolve;
-mod rules;
+mod resources;
 mod settings;
-mod subnet;
-mod types;
+mod site;
+mod status;
 mod validate;
-mod volume;
+mod wait;
 
 use std::process::ExitCode;
 

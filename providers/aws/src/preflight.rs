@@ -9,12 +9,12 @@ use aws_sdk_ec2::types::{
 };
 use castrum_provider::{Failure, FailureClass, MachineSpec};
 
-use crate::attach::device;
-use crate::failure::{Fault, fault};
+use crate::failure::{Fault, fault, invalid};
 use crate::images::{image_of, root_of};
-use crate::launch::type_of;
 use crate::list::{Scope, filter};
-use crate::place::{Place, invalid};
+use crate::resources::machine::attachments::device;
+use crate::resources::machine::launch::type_of;
+use crate::site::Place;
 
 /// What a call answers that would have been allowed.
 const ALLOWED: &[&str] = &["DryRunOperation"];

@@ -8,31 +8,31 @@ use castrum_provider::{
     Provider, Removed, ResourceSeen, ResourceSpec, Wanted,
 };
 
-use crate::place::{Place, invalid};
+use crate::failure::invalid;
+use crate::resources::machine::launch;
+use crate::resources::{address, firewall, key, load_balancer, machine, network, placement, subnet, volume};
 use crate::settings::Settings;
-use crate::{
-    address, balancer, client, firewall, key, launch, look, machine, network, placement, preflight, subnet,
-    volume,
-};
+use crate::site::Place;
+use crate::{client, observe, preflight};
 
 /// Opens the site that the greeting names. Asks nobody but for credentials, and changes nothing.
 pub(crate) async fn open(hello: Hello) -> Result<Place, Failure> {
     let settings = Settings::read(&hello.settings)?;
     let clients = client::connect(&settings).await?;
-    Ok(Place::new((hello.cluster, hello.site), settings, clients))
+    Ok(Place::new(hello.cluster, hello.site, settings, clients))
 }
 
 impl Place {
     async fn make(&self, wanted: &Wanted) -> Result<(Change, ResourceSeen), Failure> {
         match &wanted.spec {
             ResourceSpec::Network(spec) => network::ensure(self, wanted, spec).await,
-            ResourceSpec::Address(spec) => address::ensure(self, wanted, spec).await,
+            ResourceSpec::Address => address::ensure(self, wanted).await,
             ResourceSpec::Subnet(spec) => subnet::ensure(self, wanted, spec).await,
             ResourceSpec::Firewall(spec) => firewall::ensure(self, wanted, spec).await,
             ResourceSpec::Key(spec) => key::ensure(self, wanted, spec).await,
-            ResourceSpec::Placement(spec) => placement::ensure(self, wanted, spec).await,
+            ResourceSpec::Placement => placement::ensure(self, wanted).await,
             ResourceSpec::Volume(spec) => volume::ensure(self, wanted, spec).await,
-            ResourceSpec::LoadBalancer(spec) => balancer::ensure(self, wanted, spec).await,
+            ResourceSpec::LoadBalancer(spec) => load_balancer::ensure(self, wanted, spec).await,
             ResourceSpec::Machine(spec) => Box::pin(machine::ensure(self, wanted, spec)).await,
             ResourceSpec::Image(_) => {
                 let text = format!("`{}`: images are looked up here, and not made", wanted.path);
@@ -47,7 +47,7 @@ impl Provider for Place {
     fn abilities(&self) -> Abilities {
         Abilities {
             provider: "aws".to_owned(),
-            kinds: look::KINDS.to_vec(),
+            kinds: observe::KINDS.to_vec(),
             boot_data: true,
             power: true,
             stale_ms: self.settings.stale_ms,
@@ -62,7 +62,7 @@ impl Provider for Place {
     }
 
     async fn observe(&self) -> Observation {
-        Box::pin(look::observe(self)).await
+        Box::pin(observe::observe(self)).await
     }
 
     async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
@@ -99,7 +99,7 @@ impl Provider for Place {
             ResourceKind::Key => key::remove(self, path).await,
             ResourceKind::Placement => placement::remove(self, path).await,
             ResourceKind::Volume => volume::remove(self, path).await,
-            ResourceKind::LoadBalancer => balancer::remove(self, path).await,
+            ResourceKind::LoadBalancer => load_balancer::remove(self, path).await,
             ResourceKind::Machine => machine::remove(self, path).await,
             ResourceKind::Image => Ok(Removed::Absent),
         }

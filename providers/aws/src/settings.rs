@@ -1,27 +1,37 @@
 //! What a blueprint says about a site of Amazon EC2, read and checked before anybody is asked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use castrum_model::names::Role;
-use castrum_provider::{Failure, FailureClass};
+use castrum_model::settings::SettingProblem;
+use castrum_provider::Failure;
+use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-/// The settings that exist, each with what it is for.
+use crate::failure::invalid;
+
+/// Every setting, with a description of its valid values.
 const KNOWN: [(&str, &str); 11] = [
-    ("admin", "the ranges of those who run the cluster, as in [203.0.113.0/24]"),
-    ("cidr", "the range of the network"),
-    ("endpoint", "another address of the service"),
-    ("gateways", "whether agents go out through gateways"),
-    ("image", "the owner and the name of the machine image"),
-    ("instanceProfile", "the name of an existing instance profile for the machines"),
-    ("instanceType", "the type of the machines, or one for each role"),
-    ("region", "the region, as in eu-central-1"),
-    ("spot", "whether agents are spot instances"),
-    ("stale", "for how many milliseconds a look may miss what was made"),
-    ("zones", "the zones of the region to use"),
+    ("admin", "a list of address ranges such as `[203.0.113.0/24]`"),
+    ("cidr", "an IPv4 range such as `10.20.0.0/16`"),
+    ("endpoint", "a URL that begins with `https://` or `http://`"),
+    ("gateways", "`single` or `per-zone`"),
+    (
+        "image",
+        "a `name`, and the owner as `owner`: a 12-digit account ID, `self`, `amazon` or `aws-marketplace`",
+    ),
+    ("instanceProfile", "the name of an IAM instance profile"),
+    (
+        "instanceType",
+        "an instance type such as `m7i.large`, or a map from `master`, `agent` or `public-agent` to an instance type",
+    ),
+    ("region", "a region such as `eu-central-1`"),
+    ("spot", "`true` to run agents on spot instances, or `false`"),
+    ("stale", "a whole number of milliseconds, 0 or more"),
+    ("zones", "a list of availability zones such as `[eu-central-1a]`"),
 ];
 /// EC2 is eventually consistent: what was made may be missing from a listing for some seconds.
 const STALE_MS: u64 = 10_000;
@@ -31,7 +41,7 @@ const DEBIAN: &str = "136693071363";
 /// A site's settings.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Settings {
-    pub(crate) admin: Vec<Range>,
+    pub(crate) admin: Vec<IpNet>,
     pub(crate) endpoint: Option<String>,
     pub(crate) image: Option<ImageName>,
     pub(crate) instance_profile: Option<String>,
@@ -80,102 +90,80 @@ impl InstanceTypes {
     }
 }
 
-/// A range of addresses, in its shortest spelling.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Range {
-    /// Whether the addresses have 128 bits.
-    pub(crate) v6: bool,
-    /// The range, as in `203.0.113.0/24`.
-    pub(crate) text: String,
-}
-
-impl Range {
-    /// Reads `ADDRESS/BITS`; bits of the address beyond the range are cleared, as the place does it.
-    pub(crate) fn read(text: &str) -> Option<Self> {
-        let (address, bits) = text.split_once('/')?;
-        let (address, bits): (IpAddr, u32) = (address.parse().ok()?, bits.parse().ok()?);
-        let first = match address {
-            IpAddr::V4(address) if bits <= 32 => {
-                let mask = u32::MAX.checked_shl(32 - bits).unwrap_or(0);
-                IpAddr::from((address.to_bits() & mask).to_be_bytes())
-            }
-            IpAddr::V6(address) if bits <= 128 => {
-                let mask = u128::MAX.checked_shl(128 - bits).unwrap_or(0);
-                IpAddr::from((address.to_bits() & mask).to_be_bytes())
-            }
-            _ => return None,
-        };
-        Some(Self { v6: first.is_ipv6(), text: format!("{first}/{bits}") })
-    }
-}
-
 impl Settings {
-    /// Reads the settings of a site.
+    /// Reads the settings of a site. Fails with the first problem.
     pub(crate) fn read(settings: &BTreeMap<String, Value>) -> Result<Self, Failure> {
-        if let Some(unknown) = settings.keys().find(|name| KNOWN.iter().all(|(known, _)| known != name)) {
-            return Err(unknown_setting(unknown));
+        let (settings, problems) = Self::parse(settings);
+        match problems.into_iter().next() {
+            Some(SettingProblem { message, hint, .. }) => Err(Failure { hint, ..invalid(message) }),
+            None => Ok(settings),
         }
-        let admin: Vec<String> = value(settings, "admin")?.unwrap_or_default();
-        Ok(Self {
-            admin: ranges(&admin)?,
-            endpoint: value(settings, "endpoint")?,
-            image: value(settings, "image")?,
-            instance_profile: value(settings, "instanceProfile")?,
-            instance_type: value(settings, "instanceType")?.unwrap_or_default(),
-            region: value(settings, "region")?,
-            spot: value(settings, "spot")?.unwrap_or_default(),
-            stale_ms: value(settings, "stale")?.unwrap_or(STALE_MS),
-            zones: value(settings, "zones")?.unwrap_or_default(),
-        })
+    }
+
+    /// Reads the settings of a site, and lists those that are unknown, missing or of the wrong type.
+    pub(crate) fn parse(settings: &BTreeMap<String, Value>) -> (Self, Vec<SettingProblem>) {
+        let problems = SettingProblem::unknown("provider `aws`", settings, &KNOWN.map(|(name, _)| name));
+        let mut reader = Reader { settings, problems };
+        let parsed = Self {
+            admin: reader.admin(),
+            endpoint: reader.value("endpoint"),
+            image: reader.value("image"),
+            instance_profile: reader.value("instanceProfile"),
+            instance_type: reader.value("instanceType").unwrap_or_default(),
+            region: reader.value("region"),
+            spot: reader.value("spot").unwrap_or_default(),
+            stale_ms: reader.value("stale").unwrap_or(STALE_MS),
+            zones: reader.value("zones").unwrap_or_default(),
+        };
+        (parsed, reader.problems)
     }
 }
 
-fn invalid(message: String) -> Failure {
-    Failure::new(FailureClass::Invalid, message)
+/// The problem of an invalid value. It names the setting, the value and what is expected.
+pub(crate) fn malformed(name: &str, value: &Value) -> SettingProblem {
+    let expected = KNOWN.iter().find(|(known, _)| *known == name).map_or("", |(_, expected)| expected);
+    SettingProblem::malformed(name, value, expected)
 }
 
-fn unknown_setting(name: &str) -> Failure {
-    let near = KNOWN
-        .iter()
-        .map(|(known, _)| *known)
-        .max_by(|one, other| strsim::jaro_winkler(name, one).total_cmp(&strsim::jaro_winkler(name, other)));
-    let all: Vec<&str> = KNOWN.iter().map(|(known, _)| *known).collect();
-    let hint = format!("did you mean `{}`? There are {}", near.unwrap_or_default(), all.join(", "));
-    invalid(format!("provider `aws` has no setting `{name}`")).with_hint(hint)
+/// Reads typed values from a settings map and collects the problems.
+struct Reader<'a> {
+    settings: &'a BTreeMap<String, Value>,
+    problems: Vec<SettingProblem>,
 }
 
-fn value<T: DeserializeOwned>(settings: &BTreeMap<String, Value>, name: &str) -> Result<Option<T>, Failure> {
-    let Some(value) = settings.get(name).filter(|value| !value.is_null()) else { return Ok(None) };
-    let read = serde_json::from_value(value.clone());
-    read.map(Some).map_err(|error| {
-        let about = KNOWN.iter().find(|(known, _)| *known == name).map_or("", |(_, about)| about);
-        invalid(format!("setting `{name}` of provider `aws` cannot be read: {error}"))
-            .with_hint(format!("`{name}` is {about}"))
-    })
-}
-
-fn ranges(texts: &[String]) -> Result<Vec<Range>, Failure> {
-    const HINT: &str =
-        "name the ranges that you and the installer come from, as in `admin: [203.0.113.7/32]`";
-    if texts.is_empty() {
-        let text = "setting `admin` of provider `aws` is missing: nobody could reach the machines";
-        return Err(invalid(text.to_owned()).with_hint(HINT));
+impl Reader<'_> {
+    fn value<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
+        let value = self.settings.get(name).filter(|value| !value.is_null())?;
+        T::deserialize(value).inspect_err(|_| self.problems.push(malformed(name, value))).ok()
     }
-    let read = |text: &String| {
-        Range::read(text).ok_or_else(|| {
-            invalid(format!("`{text}` in setting `admin` of provider `aws` is no range of addresses"))
-                .with_hint(HINT)
-        })
-    };
-    let mut ranges = texts.iter().map(read).collect::<Result<Vec<_>, _>>()?;
-    ranges.sort();
-    ranges.dedup();
-    Ok(ranges)
+
+    /// The `admin` ranges: sorted, without duplicates, and with the host bits cleared as EC2 does.
+    fn admin(&mut self) -> Vec<IpNet> {
+        const HINT: &str =
+            "name the ranges that you and the installer come from, as in `admin: [203.0.113.7/32]`";
+        if self.settings.get("admin").is_none_or(|value| value.is_null() || *value == json!([])) {
+            let text = "setting `admin` of provider `aws` is missing: nobody could reach the machines";
+            self.problems.push(SettingProblem::new("admin", text, HINT));
+        }
+        let mut ranges = BTreeSet::new();
+        for text in self.value::<Vec<String>>("admin").unwrap_or_default() {
+            // `ipnet` accepts leading zeros, which other programs read as octal. `IpAddr` rejects them.
+            let has_address =
+                text.split_once('/').is_some_and(|(address, _)| address.parse::<IpAddr>().is_ok());
+            if has_address && let Ok(range) = text.parse::<IpNet>() {
+                ranges.insert(range.trunc());
+            } else {
+                let text = format!("`{text}` in setting `admin` of provider `aws` is no range of addresses");
+                self.problems.push(SettingProblem::new("admin", text, HINT));
+            }
+        }
+        ranges.into_iter().collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use castrum_provider::FailureClass;
 
     use super::*;
 
@@ -187,7 +175,7 @@ mod tests {
     fn what_is_not_said_has_a_default() {
         let settings = read(&json!({ "admin": ["203.0.113.9/24", "203.0.113.0/24", "2001:db8::1/64"] }));
         let settings = settings.expect("settings");
-        let admin: Vec<_> = settings.admin.iter().map(|range| range.text.as_str()).collect();
+        let admin: Vec<_> = settings.admin.iter().map(ToString::to_string).collect();
         assert_eq!(admin, ["203.0.113.0/24", "2001:db8::/64"], "each range once, without the bits beyond it");
         assert_eq!((settings.stale_ms, settings.spot), (STALE_MS, false));
         assert_eq!(settings.instance_type.of(Role::Master), None);
@@ -211,6 +199,7 @@ mod tests {
             (json!({ "admin": [] }), "`admin`", "admin: [203.0.113.7/32]"),
             (json!({ "admin": ["203.0.113.7"] }), "`203.0.113.7`", "admin: [203.0.113.7/32]"),
             (json!({ "admin": ["203.0.113.7/33"] }), "`203.0.113.7/33`", "admin: ["),
+            (json!({ "admin": ["010.0.0.0/8"] }), "`010.0.0.0/8`", "admin: ["),
             (json!({ "admin": ["0.0.0.0/0"], "regoin": "x" }), "`regoin`", "did you mean `region`?"),
             (json!({ "admin": ["0.0.0.0/0"], "spot": "yes" }), "`spot`", "spot instances"),
             (json!({ "admin": ["0.0.0.0/0"], "image": { "owner": "x" } }), "`image`", "the owner"),

@@ -1,68 +1,48 @@
 //! Offline validation of a site's settings. It needs neither credentials nor network access.
 
-use std::collections::BTreeMap;
-
 use castrum_model::settings::{SettingProblem, check_prefix};
-use castrum_provider::{Failure, Validation, ValidationRequest};
-use serde_json::{Value, json};
+use castrum_provider::{Validation, ValidationRequest};
+use serde_json::Value;
 
-use crate::settings::Settings;
+use crate::settings::{Settings, malformed};
 
 /// Reports every unknown, malformed or missing setting.
 pub(crate) fn validate(request: &ValidationRequest) -> Validation {
-    let problem = |name: &str, failure: Failure| SettingProblem {
-        path: vec![name.to_owned()],
-        message: failure.message,
-        hint: failure.hint,
-    };
-    let mut problems = Vec::new();
-    if !request.settings.contains_key("admin") {
-        problems.extend(Settings::read(&BTreeMap::new()).err().map(|failure| problem("admin", failure)));
-    }
+    let (_, mut problems) = Settings::parse(&request.settings);
     for (name, value) in &request.settings {
-        // `Settings::read` stops at the first error, so it gets one setting at a time, with the required `admin`.
-        let mut alone = BTreeMap::from([("admin".to_owned(), json!(["0.0.0.0/0"]))]);
-        alone.insert(name.clone(), value.clone());
-        match Settings::read(&alone) {
-            Ok(_) => problems.extend(check_format(name, value)),
-            Err(failure) => problems.push(problem(name, failure)),
+        if !problems.iter().any(|problem| problem.path.contains(name)) {
+            problems.extend(check_format(name, value));
         }
     }
     problems.extend(check_zones(request));
+    problems.sort_by(|one, other| one.path.cmp(&other.path));
     Validation { problems, default_pool: Some("10.0.0.0/8".to_owned()) }
 }
 
 fn check_format(name: &str, value: &Value) -> Option<SettingProblem> {
     let text = value.as_str().unwrap_or_default();
-    let (valid, expected) = match name {
+    let valid = match name {
         // EC2 allows a VPC of at most /16 and a subnet of at least /28. A /24 has room for sixteen subnets.
         "cidr" => return check_prefix(name, value, 16..=24),
-        "region" => (is_region(text), "a region such as `eu-central-1`"),
+        "region" => is_region(text),
         "endpoint" => {
             let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-            (
-                host.is_some_and(|host| is_word(host, ".-_:/[]")),
-                "a URL that begins with `https://` or `http://`",
-            )
+            host.is_some_and(|host| is_word(host, ".-_:/[]"))
         }
-        "instanceProfile" => (is_word(text, "+=,.@_-"), "the name of an IAM instance profile"),
-        "instanceType" => {
-            let valid = match value {
-                Value::Object(by_role) => by_role.values().all(is_instance_type),
-                other => is_instance_type(other),
-            };
-            (valid, "an instance type such as `m7i.large`, or a map from role to instance type")
-        }
+        "instanceProfile" => is_word(text, "+=,.@_-"),
+        "instanceType" => match value {
+            Value::Object(by_role) => by_role.values().all(is_instance_type),
+            other => is_instance_type(other),
+        },
         "image" => {
             let owner = value["owner"].as_str().unwrap_or_default();
             let is_account = owner.len() == 12 && owner.bytes().all(|byte| byte.is_ascii_digit());
             let is_alias = matches!(owner, "self" | "amazon" | "aws-marketplace");
-            let expected = "a `name`, and an `owner` that is a 12-digit account ID, `self`, `amazon` or `aws-marketplace`";
-            ((is_account || is_alias) && value["name"] != "", expected)
+            (is_account || is_alias) && value["name"] != ""
         }
-        _ => return None,
+        _ => true,
     };
-    (!valid).then(|| SettingProblem::malformed(name, value, expected))
+    (!valid).then(|| malformed(name, value))
 }
 
 fn check_zones(request: &ValidationRequest) -> Vec<SettingProblem> {
@@ -101,6 +81,8 @@ fn is_instance_type(value: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn invalid_settings(settings: Value, zones: &[&str]) -> Vec<String> {
@@ -117,6 +99,24 @@ mod tests {
             "instanceType": { "master": "m7i-flex.large" }, "region": "us-gov-west-1", "spot": true,
         });
         assert_eq!(invalid_settings(settings, &["us-gov-west-1a"]), [""; 0]);
+    }
+
+    #[test]
+    fn a_value_of_the_wrong_type_is_reported_with_what_is_expected() {
+        for (name, value, shown, expected) in [
+            ("instanceType", json!({ "boss": "x" }), r#"{"boss":"x"}"#, "`public-agent`"),
+            ("stale", json!(-1), "-1", "0 or more"),
+            ("spot", json!("yes"), "yes", "`true`"),
+            ("admin", json!(7), "7", "a list of address ranges"),
+        ] {
+            let settings = [("admin".to_owned(), json!(["0.0.0.0/0"])), (name.to_owned(), value)];
+            let zones = vec!["eu-central-1a".to_owned()];
+            let problems =
+                validate(&ValidationRequest { settings: settings.into_iter().collect(), zones }).problems;
+            let [problem] = problems.as_slice() else { panic!("{problems:?}") };
+            assert_eq!(problem.message, format!("`{shown}` is not a valid value for `{name}`"));
+            assert!(problem.hint.as_ref().is_some_and(|hint| hint.contains(expected)), "{problem:?}");
+        }
     }
 
     #[test]

@@ -4,10 +4,10 @@
 //! also when a check fails. A provider in a process of its own is killed in the middle of its work; one that lives in
 //! this process is dropped there instead.
 
-mod base;
 mod check;
-mod making;
-mod owning;
+mod fixtures;
+mod lifecycle;
+mod ownership;
 mod power;
 mod suite;
 

@@ -1,7 +1,8 @@
-//! The nodes of a cluster as the installer talks to them, and the clock that it goes by.
+//! The engine's interfaces to node agents ([`Fleet`]) and to time ([`Clock`]).
 //!
-//! On real places the installer has one fleet for all of them (SSH and the agents' API). A simulated place brings its
-//! own fleet and its own clock, since its nodes live in this process and in virtual time.
+//! They are not part of the provider protocol, and a real provider implements neither. They are defined in this crate because
+//! both of their implementers depend on it: the engine (SSH, the agent API and the system clock) and the simulator
+//! (in-process nodes and virtual time).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,6 +17,14 @@ use castrum_model::status::NodeStatus;
 use castrum_model::wire::Published;
 
 use crate::{Failure, FailureClass};
+
+/// The fleet and the clock of a simulated site. See [`Provider::within`](crate::Provider::within).
+pub struct Within {
+    /// The simulated nodes.
+    pub fleet: Arc<dyn Fleet>,
+    /// The virtual clock.
+    pub clock: Arc<dyn Clock>,
+}
 
 /// The nodes of a cluster.
 #[async_trait]

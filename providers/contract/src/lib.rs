@@ -5,38 +5,32 @@
 //! holds a provider to it. A provider may live in a process of its own: [`run`] serves it there, and
 //! [`ProcessProvider`] is it here; what goes between them is `providers/PROTOCOL.md`.
 
+mod client;
 pub mod conformance;
-mod connection;
-mod executable;
 mod failure;
 mod fleet;
-mod lines;
-mod process;
+mod protocol;
 mod resource;
-mod serve;
-mod validation;
-mod veil;
-mod wire;
+mod server;
 
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourcePath, Timestamp};
 
-pub use connection::{Line, Peer, Told};
-pub use executable::{EXECUTABLE_PREFIX, Executable};
+pub use client::connection::{Line, Peer, Told};
+pub use client::executable::{EXECUTABLE_PREFIX, Executable};
+pub use client::validation::validate;
+pub use client::{Deadlines, Launch, ProcessProvider};
 pub use failure::{Failure, FailureClass};
-pub use fleet::{Clock, Enrollment, Fleet, News, Publication, Reach};
-pub use process::{Deadlines, Launch, ProcessProvider};
+pub use fleet::{Clock, Enrollment, Fleet, News, Publication, Reach, Within};
+pub use protocol::{CONTRACT_VERSION, Hello, Validation, ValidationRequest};
 pub use resource::{
-    Abilities, AddressSpec, Attachments, Blind, BootData, Change, Ensured, Exit, FirewallRule, FirewallSpec,
-    ImageSpec, KeySpec, LoadBalancerSpec, MachineSeen, MachineSpec, NetworkSpec, Observation, PlacementSpec,
-    PowerState, Removed, ResourceSeen, ResourceSpec, SubnetSpec, VolumeSpec, Wanted, Zone,
+    Abilities, Attachments, Blind, BootData, Change, Ensured, Exit, FirewallRule, FirewallSpec, ImageSpec,
+    KeySpec, LoadBalancerSpec, MachineSeen, MachineSpec, NetworkSpec, Observation, PowerState, Removed,
+    ResourceSeen, ResourceSpec, SubnetSpec, VolumeSpec, Wanted, Zone,
 };
-pub use serve::{About, ServeError, run, serve};
-pub use validation::{Validation, ValidationRequest, validate};
-pub use wire::{CONTRACT_VERSION, Hello};
+pub use server::{About, ServeError, run, serve};
 
 /// One site of one cluster, as a provider serves it.
 ///
@@ -81,14 +75,6 @@ pub trait Provider: Send + Sync {
     }
 }
 
-/// Nodes and time of a place that lives in this process.
-pub struct Within {
-    /// The nodes themselves.
-    pub fleet: Arc<dyn Fleet>,
-    /// The place's own clock: its time is virtual.
-    pub clock: Arc<dyn Clock>,
-}
-
 /// Power control of machines, from outside them.
 #[async_trait]
 pub trait Power: Send + Sync {
@@ -120,9 +106,7 @@ pub fn now() -> Timestamp {
 }
 
 /// The key under which a create of `path` is the same create, however often it is sent.
-///
-/// `generation` grows when a resource is replaced on purpose.
-pub fn idempotency_key(cluster: &ClusterId, path: &ResourcePath, generation: u32) -> String {
-    let text = format!("castrum\0{cluster}\0{path}\0{generation}");
+pub fn idempotency_key(cluster: &ClusterId, path: &ResourcePath) -> String {
+    let text = format!("castrum\0{cluster}\0{path}");
     castrum_model::names::Digest::of(text.as_bytes()).as_str()[..32].to_owned()
 }

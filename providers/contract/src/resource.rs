@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourcePath, Timestamp};
 pub use castrum_model::resource::{
-    Abilities, AddressSpec, Attachments, Blind, Exit, FirewallRule, FirewallSpec, ImageSpec, KeySpec,
-    LoadBalancerSpec, MachineSeen, MachineSpec, NetworkSpec, PlacementSpec, PowerState, ResourceSeen,
-    ResourceSpec, SubnetSpec, VolumeSpec, Zone,
+    Abilities, Attachments, Blind, Exit, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec,
+    MachineSeen, MachineSpec, NetworkSpec, PowerState, ResourceSeen, ResourceSpec, SubnetSpec, VolumeSpec,
+    Zone,
 };
 use serde::{Deserialize, Serialize};
 
@@ -34,8 +34,6 @@ pub struct Wanted {
     pub path: ResourcePath,
     /// Its properties.
     pub spec: ResourceSpec,
-    /// Part of the idempotency key; 0 in all that is asked for today, also where a machine takes the place of another.
-    pub generation: u32,
     /// What a new machine is told at its first boot; only machines have it, and only their creation reads it.
     pub boot_data: Option<BootData>,
 }

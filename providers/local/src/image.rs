@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -14,9 +13,9 @@ use castrum_provider::{Change, ImageSpec, Removed, Wanted};
 use serde::Serialize;
 
 use crate::LocalOptions;
+use crate::apt::{self, Sources};
 use crate::error::LocalError;
-use crate::sources::{self, Sources};
-use crate::store::{DirLock, Made, Record, Store};
+use crate::store::{DirLock, Made, PRIVATE, Record, Store, write_file};
 
 /// Run inside the new root; part of the recipe, so that another script makes another image.
 const SETUP: &str = include_str!("image-setup.sh");
@@ -58,7 +57,7 @@ impl Recipe {
         let suite = match spec.release.as_str() {
             "debian-12" => "bookworm".to_owned(),
             "debian-13" => "trixie".to_owned(),
-            "host" => sources::own_suite()?,
+            "host" => apt::own_suite()?,
             other => {
                 let what = format!("provider `local` makes no image of release `{other}`");
                 return Err(LocalError::Invalid {
@@ -127,7 +126,6 @@ pub(crate) fn ensure_resource(
         cluster: store.cluster.clone(),
         path: wanted.path.clone(),
         spec: wanted.spec.clone(),
-        generation: wanted.generation,
         created_at: old.as_ref().map_or_else(castrum_provider::now, |old| old.created_at),
         complete: true,
         made: Made::Image { digest: recipe.digest() },
@@ -153,13 +151,12 @@ pub(crate) fn remove_resource(store: &Store, path: &ResourcePath) -> Result<Remo
 }
 
 fn build(work: &Path, root: &Path, recipe: &Recipe) -> Result<(), LocalError> {
-    let sources = sources::of_this_machine(&recipe.suite)?;
+    let sources = apt::of_this_machine(&recipe.suite)?;
     let setup = work.join("setup.sh");
     let options = work.join("options");
-    fs::write(&setup, recipe.setup).map_err(LocalError::file("write", &setup))?;
-    fs::set_permissions(&setup, fs::Permissions::from_mode(0o755))
-        .map_err(LocalError::file("change", &setup))?;
-    write_private(&options, &sources.options)?;
+    write_file(&setup, recipe.setup, 0o755)?;
+    // The options may hold a proxy password.
+    write_file(&options, &sources.options, PRIVATE)?;
     run(command(recipe, &setup, &options, root), &sources)?;
     match NEEDED.iter().find(|file| fs::symlink_metadata(root.join(file)).is_err()) {
         None => Ok(()),
@@ -229,14 +226,6 @@ fn write_contents(tree: &Path) -> Result<(), LocalError> {
         .map_err(|source| LocalError::Spawn { program: "dpkg-query".to_owned(), source })?;
     let list = tree.join("packages");
     fs::write(&list, output.stdout).map_err(LocalError::file("write", &list))
-}
-
-/// Options may hold a proxy's password.
-fn write_private(path: &Path, text: &str) -> Result<(), LocalError> {
-    let _ = fs::remove_file(path);
-    let mut file = File::create_new(path).map_err(LocalError::file("create", path))?;
-    file.set_permissions(fs::Permissions::from_mode(0o600)).map_err(LocalError::file("change", path))?;
-    file.write_all(text.as_bytes()).map_err(LocalError::file("write", path))
 }
 
 #[cfg(test)]

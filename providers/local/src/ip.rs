@@ -6,11 +6,12 @@ use std::process::{Command, Stdio};
 
 use castrum_model::names::{ClusterId, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
+use ipnet::Ipv4Net;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::cidr;
 use crate::error::LocalError;
-use crate::range::Range;
 
 /// A link of this machine. `ip -j link` tells its alias, and only `ip -j address` its addresses.
 #[derive(Debug, Deserialize)]
@@ -43,10 +44,10 @@ struct Route {
 
 impl Link {
     /// Its first IPv4 range.
-    pub(crate) fn range(&self) -> Option<Range> {
+    pub(crate) fn range(&self) -> Option<Ipv4Net> {
         self.addr_info.iter().find_map(|info| {
             let address: Ipv4Addr = info.local.as_ref()?.parse().ok()?;
-            Some(Range::containing(address, info.prefixlen))
+            Some(Ipv4Net::new(address, info.prefixlen).ok()?.trunc())
         })
     }
 
@@ -84,10 +85,10 @@ pub(crate) fn link(name: &str) -> Result<Option<Link>, LocalError> {
 }
 
 /// The IPv4 ranges that this machine routes, but for the default route and those of the link `except`.
-pub(crate) fn routed_ranges(except: &str) -> Result<Vec<Range>, LocalError> {
+pub(crate) fn routed_ranges(except: &str) -> Result<Vec<Ipv4Net>, LocalError> {
     let routes: Vec<Route> = json(&["-j", "-4", "route", "show", "table", "all"])?;
     let ours = |route: &Route| route.dev.as_deref() == Some(except);
-    Ok(routes.iter().filter(|route| !ours(route)).filter_map(|route| route.dst.parse().ok()).collect())
+    Ok(routes.iter().filter(|route| !ours(route)).filter_map(|route| cidr::parse(&route.dst)).collect())
 }
 
 /// Runs several commands in one go; all or an error.

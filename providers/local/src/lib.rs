@@ -9,9 +9,10 @@
 //! What exists is told by the machine itself: records below the state folder (written before anything is made), link
 //! aliases and cgroups, all named from the cluster id and the resource path.
 
+mod apt;
 mod cgroup;
+mod cidr;
 mod error;
-mod host;
 mod image;
 mod init;
 mod ip;
@@ -20,11 +21,10 @@ mod machine;
 mod network;
 mod observe;
 mod power;
+mod preflight;
 mod process;
 mod provider;
-mod range;
 mod seed;
-mod sources;
 mod store;
 mod sys;
 

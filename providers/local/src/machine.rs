@@ -7,16 +7,15 @@ use std::path::{Path, PathBuf};
 
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use castrum_provider::{Change, MachineSpec, Removed, ResourceSpec, Wanted, now};
+use ipnet::Ipv4Net;
 
 use crate::cgroup::Cgroup;
 use crate::error::LocalError;
 use crate::image::{self, Recipe};
 use crate::launch::{NodeSpec, launch};
 use crate::network::link_name;
-use crate::process::Process;
-use crate::range::Range;
 use crate::store::{DirLock, MachineMade, Made, Record, Store};
-use crate::{LocalOptions, host, ip, power, seed};
+use crate::{LocalOptions, cidr, ip, power, preflight, seed};
 
 /// Container engines keep their data below it; an overlay cannot carry theirs, so it is a real folder.
 const DATA: &str = "/var/lib/castrum";
@@ -32,16 +31,12 @@ pub(crate) fn ensure(
     let old = store.read(&wanted.path)?;
     if let Some(old) = &old {
         refuse_what_cannot_change(old, wanted)?;
-        if old.complete && old.generation == wanted.generation {
+        if old.complete {
             return settle(store, options, wanted, old.clone());
         }
     }
     let record = match old {
-        Some(old) if old.generation == wanted.generation => old,
-        Some(old) => {
-            take_apart(store, &old.path)?;
-            announce(store, wanted, spec)?
-        }
+        Some(old) => old,
         None => match announce(store, wanted, spec) {
             Ok(record) => record,
             Err(error) => {
@@ -77,10 +72,10 @@ pub(crate) fn start(store: &Store, options: &LocalOptions, record: &Record) -> R
     let Made::Machine(made) = &record.made else { return Err(not_a_machine(&record.path)) };
     let cgroup = Cgroup::of(&store.cluster, &record.path)?;
     let dir = store.dir(&record.path)?;
-    if init(&cgroup, &dir).is_some() {
+    if power::init(&cgroup, &dir).is_some() {
         return Ok(());
     }
-    host::raise_inotify_limit()?;
+    preflight::raise_inotify_limit()?;
     cgroup.kill()?;
     cgroup.create()?;
     if cgroup.is_frozen() {
@@ -94,13 +89,6 @@ pub(crate) fn start(store: &Store, options: &LocalOptions, record: &Record) -> R
         ip::delete(&made.cable)?;
     }
     started.map(|_| ())
-}
-
-/// The node's PID 1, by the note of its pid or, where that is missing or stale, by its cgroup.
-pub(crate) fn init(cgroup: &Cgroup, dir: &Path) -> Option<Process> {
-    let noted: Option<Process> =
-        fs::read(dir.join("init.json")).ok().and_then(|text| serde_json::from_slice(&text).ok());
-    noted.filter(|process| process.is_alive() && cgroup.holds(*process)).or_else(|| cgroup.init())
 }
 
 /// That `path` is no machine, as an error.
@@ -121,7 +109,7 @@ fn settle(
         change = Change::Changed;
     }
     let cgroup = Cgroup::of(&store.cluster, &record.path)?;
-    if init(&cgroup, &store.dir(&record.path)?).is_none() {
+    if power::init(&cgroup, &store.dir(&record.path)?).is_none() {
         start(store, options, &record)?;
         change = Change::Changed;
     }
@@ -133,11 +121,7 @@ fn refuse_what_cannot_change(old: &Record, wanted: &Wanted) -> Result<(), LocalE
         ResourceSpec::Machine(machine) => machine.image.clone(),
         _ => None,
     };
-    if old.generation > wanted.generation {
-        let what = format!("machine `{}` is of generation {} already", old.path, old.generation);
-        return Err(LocalError::Invalid { what, hint: "plan again with what exists now".to_owned() });
-    }
-    if old.generation == wanted.generation && image(&old.spec) != image(&wanted.spec) {
+    if image(&old.spec) != image(&wanted.spec) {
         let what = format!("machine `{}` cannot be given another image", old.path);
         return Err(LocalError::Invalid { what, hint: "replace the machine".to_owned() });
     }
@@ -163,12 +147,11 @@ fn announce(store: &Store, wanted: &Wanted, spec: &MachineSpec) -> Result<Record
     let (bridge, range) = network_of(store)?;
     let address = free_address(store, &wanted.path, range)?;
     let created_at = now();
-    let seed = format!("{}\0{}\0{}\0{}", store.cluster, wanted.path, wanted.generation, created_at.0);
+    let seed = format!("{}\0{}\0{}", store.cluster, wanted.path, created_at.0);
     let record = Record {
         cluster: store.cluster.clone(),
         path: wanted.path.clone(),
         spec: wanted.spec.clone(),
-        generation: wanted.generation,
         created_at,
         complete: false,
         made: Made::Machine(MachineMade {
@@ -177,7 +160,7 @@ fn announce(store: &Store, wanted: &Wanted, spec: &MachineSpec) -> Result<Record
             cable: link_name("cv-", &store.cluster, &wanted.path),
             mac: mac_of(store, &wanted.path),
             address,
-            prefix: range.prefix(),
+            prefix: range.prefix_len(),
             incarnation: format!("i-{}", Digest::of(seed.as_bytes()).short()),
         }),
     };
@@ -195,7 +178,7 @@ fn image_of(store: &Store, spec: &MachineSpec) -> Result<Digest, LocalError> {
     }
 }
 
-fn network_of(store: &Store) -> Result<(String, Range), LocalError> {
+fn network_of(store: &Store) -> Result<(String, Ipv4Net), LocalError> {
     let networks = store.records(ResourceKind::Network)?;
     match networks.into_iter().next().map(|record| record.made) {
         Some(Made::Network { bridge, range }) => Ok((bridge, range)),
@@ -203,7 +186,7 @@ fn network_of(store: &Store) -> Result<(String, Range), LocalError> {
     }
 }
 
-fn free_address(store: &Store, path: &ResourcePath, range: Range) -> Result<Ipv4Addr, LocalError> {
+fn free_address(store: &Store, path: &ResourcePath, range: Ipv4Net) -> Result<Ipv4Addr, LocalError> {
     let machines = store.records(ResourceKind::Machine)?;
     let taken: Vec<Ipv4Addr> = machines
         .iter()
@@ -213,9 +196,11 @@ fn free_address(store: &Store, path: &ResourcePath, range: Range) -> Result<Ipv4
             _ => None,
         })
         .collect();
-    range.node_addresses().find(|address| !taken.contains(address)).ok_or_else(|| LocalError::Exhausted {
-        what: format!("range {range} has no free address left"),
-        hint: "give the site a larger `cidr`".to_owned(),
+    cidr::node_addresses(range).find(|address| !taken.contains(address)).ok_or_else(|| {
+        LocalError::Exhausted {
+            what: format!("range {range} has no free address left"),
+            hint: "give the site a larger `cidr`".to_owned(),
+        }
     })
 }
 
@@ -349,7 +334,7 @@ fn plug_in(store: &Store, record: &Record, made: &MachineMade, pid: i32) -> Resu
 fn take_apart(store: &Store, path: &ResourcePath) -> Result<(), LocalError> {
     let cgroup = Cgroup::of(&store.cluster, path)?;
     if cgroup.dir().exists() {
-        power::kill(&cgroup)?;
+        cgroup.kill()?;
         cgroup.remove()?;
     }
     let cable = link_name("cv-", &store.cluster, path);

@@ -3,11 +3,13 @@
 use std::path::Path;
 
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath};
+use castrum_model::network::overlap;
 use castrum_provider::{Change, NetworkSpec, Removed, Wanted};
+use ipnet::Ipv4Net;
 
+use crate::cidr;
 use crate::error::LocalError;
 use crate::ip::{self, Link};
-use crate::range::Range;
 use crate::store::{DirLock, Made, Record, Store};
 
 /// How many ranges are tried before giving up.
@@ -31,12 +33,11 @@ pub(crate) fn ensure(
     let found = ip::link(&bridge)?;
     let old = store.read(&wanted.path)?;
     prove_ownership(store, &wanted.path, found.as_ref(), old.is_some())?;
-    let range = choose(store, wanted, spec, (old.as_ref(), found.as_ref()))?;
+    let range = choose(store, wanted, spec, old.as_ref(), found.as_ref())?;
     let record = Record {
         cluster: store.cluster.clone(),
         path: wanted.path.clone(),
         spec: wanted.spec.clone(),
-        generation: wanted.generation,
         created_at: old.as_ref().map_or_else(castrum_provider::now, |old| old.created_at),
         complete: true,
         made: Made::Network { bridge: bridge.clone(), range },
@@ -87,7 +88,7 @@ pub(crate) fn is_whole(store: &Store, record: &Record, links: &[Link]) -> bool {
     found.is_some_and(|link| is_intact(link, store, &record.path, *range))
 }
 
-fn is_intact(link: &Link, store: &Store, path: &ResourcePath, range: Range) -> bool {
+fn is_intact(link: &Link, store: &Store, path: &ResourcePath, range: Ipv4Net) -> bool {
     let ours = link.resource_of(&store.cluster).as_ref() == Some(path);
     ours && link.range() == Some(range) && link.flags.iter().any(|flag| flag == "UP")
 }
@@ -114,8 +115,9 @@ fn choose(
     store: &Store,
     wanted: &Wanted,
     spec: &NetworkSpec,
-    (old, found): (Option<&Record>, Option<&Link>),
-) -> Result<Range, LocalError> {
+    old: Option<&Record>,
+    found: Option<&Link>,
+) -> Result<Ipv4Net, LocalError> {
     let recorded = old.and_then(|old| match &old.made {
         Made::Network { range, .. } => Some(*range),
         _ => None,
@@ -127,13 +129,14 @@ fn choose(
     }
     if let Some(text) = &spec.cidr {
         let hint = "write a private range of /9 to /24, as in `10.20.0.0/24`".to_owned();
-        let range: Range = text.parse().map_err(|what| LocalError::Invalid { what, hint })?;
+        let what = format!("`{text}` is not an IPv4 range such as `10.20.0.0/24`");
+        let range = cidr::parse(text).ok_or(LocalError::Invalid { what, hint })?;
         return keep(range, spec, &wanted.path, &routed);
     }
     let seed = format!("{}\0{}", store.cluster, wanted.path);
     (0..ATTEMPTS)
-        .map(|attempt| Range::derived(&seed, spec.nodes, attempt))
-        .find(|range| !routed.iter().any(|other| range.overlaps(*other)))
+        .map(|attempt| cidr::candidate(&seed, spec.nodes, attempt))
+        .find(|range| !routed.iter().any(|other| overlap(*range, *other)))
         .ok_or_else(|| LocalError::Exhausted {
             what: format!("no free range for {} nodes in 10.0.0.0/8", spec.nodes),
             hint: "give the site a `cidr` that this machine does not route elsewhere".to_owned(),
@@ -141,12 +144,12 @@ fn choose(
 }
 
 fn keep(
-    range: Range,
+    range: Ipv4Net,
     spec: &NetworkSpec,
     path: &ResourcePath,
-    routed: &[Range],
-) -> Result<Range, LocalError> {
-    if let Some(other) = routed.iter().find(|other| range.overlaps(**other)) {
+    routed: &[Ipv4Net],
+) -> Result<Ipv4Net, LocalError> {
+    if let Some(other) = routed.iter().find(|other| overlap(range, **other)) {
         return Err(LocalError::Exhausted {
             what: format!(
                 "range {range} of network `{path}` overlaps {other}, which this machine routes elsewhere"
@@ -154,7 +157,7 @@ fn keep(
             hint: format!("free {other} on this machine, or choose another `cidr`"),
         });
     }
-    if !range.holds(spec.nodes) {
+    if !cidr::holds(range, spec.nodes) {
         return Err(LocalError::Exhausted {
             what: format!("range {range} of network `{path}` is too small for {} nodes", spec.nodes),
             hint: "destroy the cluster and apply again, or give the site a larger `cidr`".to_owned(),
@@ -163,7 +166,7 @@ fn keep(
     Ok(range)
 }
 
-fn make(store: &Store, path: &ResourcePath, range: Range, exists: bool) -> Result<(), LocalError> {
+fn make(store: &Store, path: &ResourcePath, range: Ipv4Net, exists: bool) -> Result<(), LocalError> {
     let bridge = link_name("cb-", &store.cluster, path);
     let alias = ip::alias(&store.cluster, path);
     let mut commands = Vec::new();
@@ -173,7 +176,11 @@ fn make(store: &Store, path: &ResourcePath, range: Range, exists: bool) -> Resul
     }
     commands.push(format!("link set dev {bridge} alias \"{alias}\""));
     commands.push(format!("link set dev {bridge} addrgenmode none"));
-    commands.push(format!("address replace {}/{} dev {bridge}", range.host(), range.prefix()));
+    commands.push(format!(
+        "address replace {}/{} dev {bridge}",
+        cidr::bridge_address(range),
+        range.prefix_len()
+    ));
     commands.push(format!("link set dev {bridge} up"));
     ip::batch(&commands)?;
     debug_assert!(Path::new("/sys/class/net").join(&bridge).exists(), "the bridge is in our own namespace");

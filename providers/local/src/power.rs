@@ -1,5 +1,6 @@
 //! Power control, from outside the node as a machine's is.
 
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -7,8 +8,7 @@ use castrum_provider::PowerState;
 
 use crate::cgroup::Cgroup;
 use crate::error::LocalError;
-use crate::machine::init;
-use crate::process::wait_end;
+use crate::process::{Process, wait_end};
 use crate::sys::poweroff_signal;
 
 /// How long a node may take to shut down by itself.
@@ -30,22 +30,19 @@ pub(crate) fn stop(cgroup: &Cgroup, dir: &Path) -> Result<(), LocalError> {
     if cgroup.is_frozen() {
         cgroup.freeze(false)?;
     }
-    if let Some(process) = init(cgroup, dir).and_then(crate::process::Process::open) {
+    if let Some(process) = init(cgroup, dir).and_then(Process::open) {
         let asked = rustix::process::pidfd_send_signal(&process, poweroff_signal());
         if asked.is_ok() && wait_end(&process, SHUTDOWN) {
             return cgroup.wait_empty();
         }
         tracing::warn!(node = %dir.display(), "the node did not shut down in time; its power is cut");
     }
-    kill(cgroup)
-}
-
-/// Takes the power away at once.
-pub(crate) fn kill(cgroup: &Cgroup) -> Result<(), LocalError> {
     cgroup.kill()
 }
 
-/// Freezes the node in the middle of what it does, or lets it go on.
-pub(crate) fn pause(cgroup: &Cgroup, paused: bool) -> Result<(), LocalError> {
-    cgroup.freeze(paused)
+/// The node's PID 1, by the note of its pid or, where that is missing or stale, by its cgroup.
+pub(crate) fn init(cgroup: &Cgroup, dir: &Path) -> Option<Process> {
+    let noted: Option<Process> =
+        fs::read(dir.join("init.json")).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    noted.filter(|process| process.is_alive() && cgroup.holds(*process)).or_else(|| cgroup.init())
 }

@@ -13,7 +13,7 @@ use castrum_provider::{
 use crate::cgroup::Cgroup;
 use crate::error::LocalError;
 use crate::store::{DirLock, Record, Store};
-use crate::{LocalOptions, host, image, ip, machine, network, observe, power};
+use crate::{LocalOptions, image, ip, machine, network, observe, power, preflight};
 
 /// This machine as the place of one site of one cluster.
 #[derive(Debug, Clone)]
@@ -88,10 +88,10 @@ impl Inner {
         let now = power::state(&cgroup, &dir);
         match (now, wanted) {
             (now, wanted) if now == wanted => Ok(()),
-            (PowerState::Paused, PowerState::On) => power::pause(&cgroup, false),
+            (PowerState::Paused, PowerState::On) => cgroup.freeze(false),
             (_, PowerState::On) => machine::start(&self.store, &self.options, &record),
             (_, PowerState::Off) => power::stop(&cgroup, &dir),
-            (PowerState::On, PowerState::Paused) => power::pause(&cgroup, true),
+            (PowerState::On, PowerState::Paused) => cgroup.freeze(true),
             _ => Err(LocalError::Invalid {
                 what: format!("machine `{path}` is {now:?} and cannot become {wanted:?}").to_lowercase(),
                 hint: "switch it on first".to_owned(),
@@ -146,7 +146,7 @@ impl Provider for Local {
     }
 
     async fn preflight(&self, _machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
-        let checked = self.blocking(|inner| Ok(host::check(&inner.options))).await;
+        let checked = self.blocking(|inner| Ok(preflight::check(&inner.options))).await;
         checked.unwrap_or_else(|failure| vec![failure])
     }
 }
@@ -173,7 +173,7 @@ impl Power for Local {
         let path = machine.clone();
         self.blocking(move |inner| {
             let (_lock, _, cgroup) = inner.machine(&path)?;
-            power::kill(&cgroup)
+            cgroup.kill()
         })
         .await
     }

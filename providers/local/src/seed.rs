@@ -1,15 +1,13 @@
 //! The `NoCloud` seed: what cloud-init in a node reads instead of asking a metadata service. And the names that a node knows,
 //! since nobody serves any.
 
-use std::fs::{self, File};
-use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::Path;
 
 use castrum_provider::BootData;
 
 use crate::error::LocalError;
-use crate::store::MachineMade;
+use crate::store::{MachineMade, PRIVATE, write_file};
 
 /// Where cloud-init looks for it, relative to the node's root.
 const SEED: &str = "var/lib/cloud/seed/nocloud";
@@ -26,10 +24,11 @@ pub(crate) fn write(
     let dir = upper.join(SEED);
     fs::create_dir_all(&dir).map_err(LocalError::file("create", &dir))?;
     let meta = format!("instance-id: {}\nlocal-hostname: {host}\n", made.incarnation);
-    write_private(&dir.join("meta-data"), &meta)?;
-    write_private(&dir.join("network-config"), &network_config(made))?;
-    write_private(&dir.join("user-data"), boot_data.expose())?;
-    write_file(&upper.join(HOSTS), &hosts(host, made), 0o644)
+    write_file(&dir.join("meta-data"), meta, PRIVATE)?;
+    write_file(&dir.join("network-config"), network_config(made), PRIVATE)?;
+    // User data holds a one-time join token.
+    write_file(&dir.join("user-data"), boot_data.expose(), PRIVATE)?;
+    write_file(&upper.join(HOSTS), hosts(host, made), 0o644).map(drop)
 }
 
 /// A node's own name and address lead to each other. Cloud-init adds to it, or takes its own in its place if it is told to.
@@ -45,18 +44,4 @@ fn network_config(made: &MachineMade) -> String {
          addresses: [{}/{}]\n",
         made.mac, made.address, made.prefix
     )
-}
-
-/// Boot data holds a one-time token.
-fn write_private(path: &Path, text: &str) -> Result<(), LocalError> {
-    write_file(path, text, 0o600)
-}
-
-fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), LocalError> {
-    let write = || -> std::io::Result<()> {
-        let mut file = File::create(path)?;
-        file.set_permissions(fs::Permissions::from_mode(mode))?;
-        file.write_all(text.as_bytes())
-    };
-    write().map_err(LocalError::file("write", path))
 }

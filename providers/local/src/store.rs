@@ -7,16 +7,16 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
 use castrum_provider::ResourceSpec;
+use ipnet::Ipv4Net;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::error::LocalError;
-use crate::range::Range;
 
 const RECORD: &str = "record.json";
 
@@ -26,7 +26,6 @@ pub(crate) struct Record {
     pub cluster: ClusterId,
     pub path: ResourcePath,
     pub spec: ResourceSpec,
-    pub generation: u32,
     pub created_at: Timestamp,
     /// Whether it was made in whole.
     pub complete: bool,
@@ -37,8 +36,14 @@ pub(crate) struct Record {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Made {
-    Image { digest: Digest },
-    Network { bridge: String, range: Range },
+    Image {
+        digest: Digest,
+    },
+    Network {
+        bridge: String,
+        #[serde(with = "crate::cidr")]
+        range: Ipv4Net,
+    },
     Machine(MachineMade),
 }
 
@@ -176,17 +181,25 @@ pub(crate) fn cluster_dir(root: &Path, cluster: &ClusterId) -> PathBuf {
     root.join(cluster.as_str())
 }
 
-/// Replaces `file` by `text` in one step, readable by root only.
-pub(crate) fn write_atomically(file: &Path, text: &[u8]) -> Result<(), LocalError> {
-    let new = file.with_extension("new");
-    let write = || -> io::Result<()> {
-        let mut out = File::create(&new)?;
-        rustix::fs::fchmod(&out, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR)?;
-        out.write_all(text)?;
-        out.sync_data()?;
-        fs::rename(&new, file)
+/// The mode of a file that only root may read.
+pub(crate) const PRIVATE: u32 = 0o600;
+
+/// Creates or truncates `path`, sets its mode, and only then writes `content`.
+pub(crate) fn write_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<File, LocalError> {
+    let write = || -> io::Result<File> {
+        let mut file = File::create(path)?;
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
+        file.write_all(content.as_ref())?;
+        Ok(file)
     };
-    write().map_err(LocalError::file("write", file))
+    write().map_err(LocalError::file("write", path))
+}
+
+/// Replaces `path` atomically with a file that only root may read.
+pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> Result<(), LocalError> {
+    let new = path.with_extension("new");
+    let file = write_file(&new, content, PRIVATE)?;
+    file.sync_data().and_then(|()| fs::rename(&new, path)).map_err(LocalError::file("write", path))
 }
 
 /// An exclusive lock on a folder, which is made if need be, for root only: node disks hold set-user-id programs.

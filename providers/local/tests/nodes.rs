@@ -21,7 +21,7 @@ const TESTS: [(&str, fn()); 9] = [
     ("power_works_as_a_machines_does", power_works_as_a_machines_does),
     ("a_killed_maker_leaves_what_the_next_one_completes", a_killed_maker_leaves_what_the_next_one_completes),
     ("making_at_once_makes_one", making_at_once_makes_one),
-    ("a_higher_generation_is_another_machine", a_higher_generation_is_another_machine),
+    ("a_recreated_machine_has_a_new_incarnation", a_recreated_machine_has_a_new_incarnation),
     ("a_killed_image_build_leaves_only_a_folder", a_killed_image_build_leaves_only_a_folder),
     ("what_is_not_ours_is_left_alone", what_is_not_ours_is_left_alone),
     ("what_lost_its_record_is_found_and_removed", what_lost_its_record_is_found_and_removed),
@@ -201,23 +201,20 @@ fn making_at_once_makes_one() {
     assert_eq!(leftovers(&world.cluster, &test.options), Vec::<String>::new());
 }
 
-fn a_higher_generation_is_another_machine() {
+fn a_recreated_machine_has_a_new_incarnation() {
     let test = Test::new();
     let world = test.world(fresh_cluster());
     test.run(world.make(1));
     let machine = path(ResourceKind::Machine, "node-1");
     let before = test.run(world.provider.observe()).seen.remove(&machine).unwrap();
     let address = world.address(1);
-    let mut wanted = wanted_machine(1);
-    wanted.generation = 1;
-    let ensured = test.run(world.provider.ensure(&wanted)).unwrap();
+    assert_eq!(test.run(world.provider.remove(&machine)).unwrap(), Removed::Removed);
+    let ensured = test.run(world.provider.ensure(&wanted_machine(1))).unwrap();
     assert_eq!(ensured.change, Change::Created);
     assert_ne!(ensured.seen.machine.unwrap().incarnation, before.machine.unwrap().incarnation);
     assert_eq!(world.address(1), address);
     world.wait_banner(1);
     assert_eq!(world.inits(), 1);
-    let stale = test.run(world.provider.ensure(&wanted_machine(1))).unwrap_err();
-    assert_eq!(stale.class, FailureClass::Invalid, "an older generation never comes back");
     test.run(world.remove_all(1));
     assert_eq!(leftovers(&world.cluster, &test.options), Vec::<String>::new());
 }

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use castrum_agent_core::Action;
 use castrum_model::availability::{Availability, Leave};
-use castrum_model::charter::MemberChange;
 use castrum_model::keys::Credentials;
+use castrum_model::membership::MemberChange;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
 
-use crate::trouble::Trouble;
+use crate::faults::Trouble;
 
 /// Something that happened in a world, for tests that hold a run to its promises.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,8 +54,8 @@ pub enum Happened {
     Restarting(ComponentName, Option<Digest>, Digest),
     /// A process is about to be started.
     Starting(ComponentName),
-    /// An action of the agent failed, in words.
-    Failed(String),
+    /// An action of the agent failed, with this error.
+    Failed(Action, String),
     /// A process was started, or restarted with something new to read.
     Started(ComponentName),
     /// The node became a member, by founding or by joining.

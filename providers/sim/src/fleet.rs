@@ -5,22 +5,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
-use castrum_agent_core::{Offer, judge_offer};
+use castrum_agent_core::{Envelope as _, Offer, judge_offer};
 use castrum_model::availability::{Leave, Left};
 use castrum_model::manifest::{Blob, Manifest};
 use castrum_model::names::{Digest, NodeName, Role, Timestamp};
-use castrum_model::wire::Published;
 use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, News, Publication, Reach};
 
 use crate::audit::Happened;
+use crate::events::What;
+use crate::faults::DISK_FULL;
 use crate::node::{Agent, System};
 use crate::settings::Range;
-use crate::state::{Held, State, What};
-use crate::trouble::DISK_FULL;
+use crate::state::{Held, State};
 use crate::world::World;
 
 /// One installer's contact to the nodes.
-pub(crate) struct SimFleet {
+struct SimFleet {
     world: Arc<World>,
     /// What this installer was told already.
     cursor: Mutex<Cursor>,
@@ -42,8 +42,15 @@ const LOGIN_PAUSE_MS: u64 = 100;
 /// Masters tell that a node is alive at least this often.
 const BEAT_MS: u64 = 5_000;
 
+impl World {
+    /// The nodes, as one installer talks to them. While it exists, nodes that ask to join are admitted.
+    pub fn fleet(self: &Arc<Self>) -> Arc<dyn Fleet> {
+        Arc::new(SimFleet::attach(Arc::clone(self)))
+    }
+}
+
 impl SimFleet {
-    pub(crate) fn attach(world: Arc<World>) -> Self {
+    fn attach(world: Arc<World>) -> Self {
         let begun = world.change(|state| {
             state.attached += 1;
             let begun = state.around.version;
@@ -89,7 +96,7 @@ impl SimFleet {
                         state.nodes.values().filter(|n| n.is_heard()).filter_map(|n| n.word(state.time)),
                     );
                 }
-                tell(state, (cursor.version, self.begun), &mut news);
+                tell(state, cursor.version, self.begun, &mut news);
                 cursor.version = state.around.version;
             }
             if !news.is_empty() {
@@ -101,7 +108,7 @@ impl SimFleet {
     }
 }
 
-fn tell(state: &State, (after, begun): (u64, u64), news: &mut Vec<News>) {
+fn tell(state: &State, after: u64, begun: u64, news: &mut Vec<News>) {
     let admitted = state.around.admitted.range(after.max(begun) + 1..);
     news.extend(admitted.map(|(_, name)| News::Admitted(name.clone())));
     for name in state.around.words.range(after + 1..).map(|(_, name)| name) {
@@ -109,8 +116,7 @@ fn tell(state: &State, (after, begun): (u64, u64), news: &mut Vec<News>) {
             news.extend(node.word(state.time));
         }
         if let Some(held) = state.held.get(name).filter(|held| held.version > after) {
-            let published = Published { generation: held.manifest.generation, content: held.content.clone() };
-            news.push(News::Published(name.clone(), published));
+            news.push(News::Published(name.clone(), held.manifest.version()));
             if held.manifest.role == Role::Master {
                 news.push(News::Holds(Arc::clone(&held.manifest)));
             }
@@ -121,8 +127,7 @@ fn tell(state: &State, (after, begun): (u64, u64), news: &mut Vec<News>) {
 impl crate::node::Node {
     /// Its last word, with its age.
     fn word(&self, now: Timestamp) -> Option<News> {
-        let status = self.run.status.as_ref().filter(|_| self.run.said > 0)?;
-        let mut status = (**status).clone();
+        let mut status = self.run.status.as_ref().filter(|_| self.run.said > 0)?.clone();
         if !self.is_heard() {
             status.at = self.clock(self.silent_since);
             return Some(News::Status(Box::new(status), now.since(self.silent_since)));
@@ -165,7 +170,7 @@ impl Fleet for SimFleet {
                 return unreached("nobody answers");
             }
             if node.agent != Agent::Running {
-                node.facts.pinned.insert(enrollment.agent.digest.clone());
+                node.files.pinned.insert(enrollment.agent.digest.clone());
                 node.program = Some(enrollment.agent.digest.clone());
                 state.admit(name);
             }
@@ -238,15 +243,10 @@ fn fill(state: &mut State, name: &NodeName, blob: &Blob) -> Result<(), Failure> 
     if node.trouble.disk_full {
         return Err(Failure::new(FailureClass::Transient, format!("{name}: {DISK_FULL}")));
     }
-    if node.facts.blobs.insert(blob.digest.clone()) {
+    if node.files.blobs.insert(blob.digest.clone()) {
         state.around.serve(name, node);
         state.master_serves();
-        if let Some(mut scene) = state.scene(name) {
-            scene.speaks();
-        }
-        if let Some(mut scene) = state.scene(name) {
-            scene.decides();
-        }
+        state.converge(name);
     }
     Ok(())
 }
@@ -261,11 +261,9 @@ fn drop_spent(state: &mut State, replaced: &Manifest) {
     let masters: Vec<NodeName> = state.around.masters.keys().cloned().collect();
     for master in masters {
         let Some(node) = state.nodes.get_mut(&master) else { continue };
-        node.facts.blobs.retain(|blob| !spent.contains(blob));
+        node.files.blobs.retain(|blob| !spent.contains(blob));
         state.around.serve(&master, node);
-        if let Some(mut scene) = state.scene(&master) {
-            scene.speaks();
-        }
+        state.converge(&master);
     }
 }
 
@@ -278,13 +276,13 @@ fn snapshots(manifest: &Manifest) -> impl Iterator<Item = Digest> {
 
 /// The masters take a manifest, unless they hold a newer one, or another of the same generation.
 fn take(state: &mut State, publication: &Publication) -> Result<(), (NodeName, String)> {
-    let Publication { manifest, content } = publication;
+    let manifest = &publication.manifest;
     let name = &manifest.node;
     let refuse = |text: String| Err((name.clone(), text));
     let mut before = 0;
     if let Some(held) = state.held.get(name) {
         let generation = held.manifest.generation;
-        match judge_offer((generation, &held.content), (manifest.generation, content)) {
+        match judge_offer(&held.manifest.version(), &manifest.version()) {
             Offer::Held => return Ok(()),
             Offer::Older => {
                 let offered = manifest.generation;
@@ -297,12 +295,12 @@ fn take(state: &mut State, publication: &Publication) -> Result<(), (NodeName, S
         }
     }
     let version = state.around.tell(name, before);
-    let held = Held { manifest: manifest.clone(), content: content.clone(), version };
+    let held = Held { manifest: manifest.clone(), version };
     if let Some(replaced) = state.held.insert(name.clone(), held) {
         drop_spent(state, &replaced.manifest);
         state.replaced.insert(name.clone(), replaced);
     }
-    let machine = state.nodes.get(name).map(|node| &node.incarnation);
+    let machine = state.nodes.get(name).map(|node| &node.core.backend().incarnation);
     let is_for_another = machine.zip(manifest.incarnation.as_ref()).is_some_and(|(is, named)| is != named);
     let components = || manifest.components.iter().map(|component| component.name.clone()).collect();
     state.record(name, || {
@@ -314,6 +312,6 @@ fn take(state: &mut State, publication: &Publication) -> Result<(), (NodeName, S
     let Some(node) = state.nodes.get(name) else { return Ok(()) };
     let Some(rules) = state.sites.get(&node.machine.site) else { return Ok(()) };
     let millis = rules.dice.within(rules.settings.latency.deliver, ("deliver", name, manifest.generation));
-    state.agenda.add(state.time.plus(millis), (name, node.run.life), What::Pulls);
+    state.agenda.add(state.time.plus(millis), name, node.run.life, What::Pulls);
     Ok(())
 }

@@ -1,28 +1,28 @@
-//! One simulated node: a machine with an operating system, and on it an agent that holds facts and a manifest.
+//! One simulated node: a model of its host (power, files, units, tasks), and the real agent state machine on it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use castrum_agent_core::{
-    Action, Attempt, Ill, NodeFacts, Probation, UnitState, changed, is_tried, keeps_former, recalled,
-    way_back,
+    Action, Backend, ComponentObservation, NodeFacts, NodeMachine, NodeState, Observation, UnitSnapshot,
+    UnitState, initial_status, resume_status,
 };
 use castrum_model::boot::{BOOT_FILE, BootConfig};
-use castrum_model::manifest::Manifest;
-use castrum_model::names::{ComponentName, Digest, ResourcePath, Role, Timestamp};
-use castrum_model::status::{FellBack, GivenUp, NodeStatus, Phase, WayBack};
-use serde::{Deserialize, Serialize};
+use castrum_model::manifest::{Check, ComponentManifest, Manifest};
+use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
+use castrum_model::status::{CheckResult, GivenUp, NodeStatus};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::state::What;
-use crate::trouble::Trouble;
+use crate::events::What;
+use crate::faults::Trouble;
 
 /// One node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub(crate) machine: ResourcePath,
     pub(crate) role: Role,
-    pub(crate) incarnation: String,
     /// What its boot data lets it join with; `None` if the installer brings the agent.
     pub(crate) boot: Option<BootConfig>,
     pub(crate) system: System,
@@ -31,29 +31,20 @@ pub(crate) struct Node {
     pub(crate) paused: bool,
     /// Hung, which nobody outside can tell.
     pub(crate) hung: bool,
-    pub(crate) facts: NodeFacts,
-    pub(crate) manifest: Option<Arc<Manifest>>,
-    pub(crate) content: Option<Digest>,
-    /// What it was well with before the manifest that is on probation, or that it went back from.
-    #[serde(default)]
-    pub(crate) before: Option<Arc<Manifest>>,
-    #[serde(default)]
-    pub(crate) probation: Option<Probation>,
-    #[serde(default)]
-    pub(crate) fell_back: Option<FellBack>,
-    /// What it could be recalled to, and the manifest that has that.
-    #[serde(default)]
-    pub(crate) way_back: Option<WayBack>,
-    #[serde(default)]
-    former: Option<Arc<Manifest>>,
+    /// The agent's state machine.
+    #[serde(serialize_with = "save_core", deserialize_with = "load_core")]
+    pub(crate) core: NodeMachine<Identity>,
+    /// Its files, blobs and accounts. The other facts in it are unused.
+    pub(crate) files: NodeFacts,
+    pub(crate) units: BTreeMap<ComponentName, Unit>,
+    /// The tasks that are left of each component in which the node is drained.
+    pub(crate) tasks: BTreeMap<ComponentName, u32>,
     /// The agent that runs.
     #[serde(default)]
     pub(crate) program: Option<Digest>,
     /// The one that was tried before and did not come up.
     #[serde(default)]
     pub(crate) given_up: Option<GivenUp>,
-    /// How often each component's start has failed.
-    pub(crate) failed_starts: BTreeMap<ComponentName, u32>,
     /// When its agent last spoke, if it does not speak now.
     pub(crate) silent_since: Timestamp,
     #[serde(skip)]
@@ -79,27 +70,105 @@ pub(crate) enum Agent {
     Running,
 }
 
+/// The [`Backend`] of a simulated node. Manifests are not signed, and the state in memory stands for the state on disk.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    name: NodeName,
+    pub(crate) incarnation: String,
+}
+
+impl Backend for Identity {
+    type Envelope = Arc<Manifest>;
+    type VerifyError = Infallible;
+    type SaveError = Infallible;
+
+    fn node(&self) -> &NodeName {
+        &self.name
+    }
+
+    fn incarnation(&self) -> String {
+        self.incarnation.clone()
+    }
+
+    fn is_trusted(&self, _: &Arc<Manifest>) -> bool {
+        true
+    }
+
+    fn verify(&self, manifest: &Arc<Manifest>) -> Result<Arc<Manifest>, Infallible> {
+        Ok(Arc::clone(manifest))
+    }
+
+    fn save(&mut self, _: &NodeState<Arc<Manifest>>) -> Result<(), Infallible> {
+        Ok(())
+    }
+}
+
+fn save_core<S: Serializer>(core: &NodeMachine<Identity>, serializer: S) -> Result<S::Ok, S::Error> {
+    (core.backend(), core.state()).serialize(serializer)
+}
+
+fn load_core<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeMachine<Identity>, D::Error> {
+    let (identity, state) = Deserialize::deserialize(deserializer)?;
+    Ok(NodeMachine::new(identity, state))
+}
+
+/// A systemd unit.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Unit {
+    state: UnitState,
+    since: Timestamp,
+    /// How often it was started. This serves as its invocation ID.
+    pub(crate) starts: u64,
+    pub(crate) started_since_boot: bool,
+    /// How many of the configured start failures have happened.
+    pub(crate) failures: u32,
+    /// The error of its last start, which stands in for its journal.
+    pub(crate) log: Option<String>,
+}
+
+/// An action in progress, with the manifest that it began with.
+#[derive(Debug, Clone)]
+pub(crate) struct Job {
+    pub(crate) action: Action,
+    pub(crate) manifest: Arc<Manifest>,
+}
+
+/// The checks of one running process.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Checks {
+    /// When they return their next results.
+    pub(crate) next: Option<Timestamp>,
+    pub(crate) results: Vec<(Check, CheckResult)>,
+}
+
+impl Checks {
+    /// The results of the checks that `component` still defines in the same way.
+    pub(crate) fn results_of(&self, component: &ComponentManifest) -> BTreeMap<String, CheckResult> {
+        let current = self.results.iter().filter(|(check, _)| component.checks.contains(check));
+        current.map(|(check, result)| (check.name.clone(), result.clone())).collect()
+    }
+}
+
 /// What ends with the process that simulates.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Run {
     /// Tells what was planned for this life of the machine from what was planned for an earlier one.
     pub(crate) life: u64,
-    pub(crate) in_flight: BTreeSet<Action>,
-    pub(crate) checking: BTreeSet<ComponentName>,
+    /// The actions in progress, by ID.
+    pub(crate) jobs: BTreeMap<u64, Job>,
+    pub(crate) last_job: u64,
+    pub(crate) checks: BTreeMap<ComponentName, Checks>,
     /// The components that let go of it for good. It does not know.
     pub(crate) left: BTreeSet<ComponentName>,
     /// The components of which workload is about to end.
     pub(crate) ending: BTreeSet<ComponentName>,
-    pub(crate) since: BTreeMap<ComponentName, (Phase, Timestamp)>,
     pub(crate) wake_at: Option<Timestamp>,
     /// The agent that is to succeed the one that runs.
     pub(crate) successor: Option<Digest>,
     /// What came due while it was frozen.
     pub(crate) deferred: Vec<What>,
-    pub(crate) started_at: Timestamp,
-    pub(crate) sequence: u64,
     /// What it says of itself; heard by others once it is `said`.
-    pub(crate) status: Option<Arc<NodeStatus>>,
+    pub(crate) status: Option<NodeStatus>,
     pub(crate) reporting: bool,
     /// The version of its last heard word.
     pub(crate) said: u64,
@@ -107,14 +176,9 @@ pub(crate) struct Run {
     pub(crate) admitted_at: Timestamp,
 }
 
-/// The failed attempts to start a component. Their error stands in for the unit's journal.
-pub(crate) fn failed_start<'a>(facts: &'a NodeFacts, name: &ComponentName) -> Option<&'a Attempt> {
-    let mut failed = facts.attempts.iter().filter(|attempt| attempt.error.is_some());
-    failed.find(|attempt| attempt.action.starts() && attempt.action.component() == Some(name))
-}
-
 impl Node {
     pub(crate) fn new(
+        name: NodeName,
         machine: ResourcePath,
         role: Role,
         incarnation: String,
@@ -123,23 +187,17 @@ impl Node {
         Self {
             machine,
             role,
-            incarnation,
             boot: boot_data.and_then(boot_config),
             system: System::Booting,
             agent: Agent::Absent,
             paused: false,
             hung: false,
-            facts: NodeFacts::default(),
-            manifest: None,
-            content: None,
-            before: None,
-            probation: None,
-            fell_back: None,
-            way_back: None,
-            former: None,
+            core: NodeMachine::new(Identity { name, incarnation }, NodeState::default()),
+            files: NodeFacts::default(),
+            units: BTreeMap::new(),
+            tasks: BTreeMap::new(),
             program: None,
             given_up: None,
-            failed_starts: BTreeMap::new(),
             silent_since: Timestamp(0),
             trouble: Trouble::default(),
             run: Run::default(),
@@ -166,99 +224,90 @@ impl Node {
         Timestamp(now.0.saturating_add_signed(self.trouble.clock_ms))
     }
 
-    pub(crate) fn generation(&self) -> u64 {
-        let newest = self.fell_back.as_ref().map(|fell_back| fell_back.generation);
-        newest.or(self.manifest.as_ref().map(|manifest| manifest.generation)).unwrap_or_default()
-    }
-
-    /// The power goes: what was in memory is gone, disks are kept.
+    /// Cuts the power: processes and memory are lost, and disks are kept.
     pub(crate) fn lose_power(&mut self) {
         self.system = System::Off;
         (self.paused, self.hung) = (false, false);
-        self.facts.units_loaded = None;
-        for held in self.facts.components.values_mut() {
-            held.unit.state = UnitState::Inactive;
+        for unit in self.units.values_mut() {
+            (unit.state, unit.started_since_boot) = (UnitState::Inactive, false);
         }
-        self.lose_memory();
+        self.tasks.values_mut().for_each(|tasks| *tasks = 0);
         self.run.life += 1;
         self.run.reporting = false;
-        self.run.in_flight.clear();
+        self.run.jobs.clear();
         self.run.deferred.clear();
         self.run.ending.clear();
-        self.facts.components.values_mut().for_each(|held| held.workload = held.workload.map(|_| 0));
     }
 
-    /// The agent's process ends: what it had in memory is gone. Starts under way are the service manager's.
-    pub(crate) fn lose_memory(&mut self) {
-        self.facts.attempts.clear();
-        self.facts.components.values_mut().for_each(|held| held.checks.clear());
-        self.run.in_flight.retain(Action::starts);
-        self.run.checking.clear();
-        self.run.wake_at = None;
-        self.run.successor = None;
-    }
+    /// Starts a new agent process, which has only the saved state. Starts in progress continue, because systemd performs them.
+    pub(crate) fn start_agent(&mut self, cluster: &ClusterId, now: Timestamp) {
+        self.run.jobs.retain(|_, job| job.action.starts());
+        self.run.checks.clear();
+        (self.run.wake_at, self.run.successor) = (None, None);
 
-    /// Takes a newer manifest; what it was well with is kept while that is on probation.
-    pub(crate) fn accept(&mut self, next: &Arc<Manifest>, now: Timestamp) {
-        let next = &recalled(Arc::clone(next), self.former.as_deref());
-        self.forget_other_checks(next);
-        let was_well = |manifest: &Arc<Manifest>| {
-            manifest.components.iter().all(|component| {
-                let held = self.facts.components.get(&component.name);
-                held.is_some_and(|held| held.settled.as_ref() == Some(&component.process_digest()))
-            })
-        };
-        let mut known = self.before.take().into_iter().chain(self.manifest.clone().filter(was_well));
-        self.before = known.find(|before| is_tried(before, next));
-        let kept = self.former.take().filter(|former| keeps_former(former, self.way_back.as_ref(), next));
-        self.former = kept.or_else(|| self.before.clone().filter(|before| way_back(before, next).is_some()));
-        self.way_back = self.former.as_ref().and_then(|former| way_back(former, next));
-        self.probation = self.before.is_some().then(|| Probation::begun(now));
-        (self.manifest, self.content) = (Some(Arc::clone(next)), Some(next.content.clone()));
-        self.fell_back = None;
-        self.facts.attempts.clear();
-    }
-
-    /// Goes back to what it was well with.
-    pub(crate) fn fall_back(&mut self, Ill { component: failed, why }: Ill, now: Timestamp) {
-        let (Some(before), Some(next)) = (self.before.clone(), self.manifest.clone()) else { return };
-        self.probation = None;
-        self.forget_other_checks(&before);
-        let components = changed(&before, &next);
-        let attempt = failed.as_ref().and_then(|name| failed_start(&self.facts, name));
-        let log = attempt.and_then(|attempt| attempt.error.clone()).into_iter().collect();
-        self.fell_back =
-            Some(FellBack { generation: next.generation, components, failed, why, log, at: now });
-        self.content = Some(before.content.clone());
-        self.manifest = Some(before);
-        self.facts.attempts.clear();
-    }
-
-    /// What a check found says nothing of another one of the same name.
-    pub(crate) fn forget_other_checks(&mut self, next: &Manifest) {
-        let before =
-            self.manifest.as_ref().map(|manifest| manifest.components.as_slice()).unwrap_or_default();
-        for component in &next.components {
-            let (Some(before), Some(held)) = (
-                before.iter().find(|before| before.name == component.name),
-                self.facts.components.get_mut(&component.name),
-            ) else {
-                continue;
-            };
-            held.checks.retain(|name, _| {
-                let same = |check: &&castrum_model::manifest::Check| check.name == *name;
-                component.checks.iter().find(same) == before.checks.iter().find(same)
-            });
+        // Statuses are ordered by the start time of their process, and several simulated processes can start in one instant.
+        let (last, mut started_at) = (self.run.status.take(), self.clock(now));
+        if let Some(last) =
+            last.as_ref().filter(|last| (started_at..started_at.plus(100)).contains(&last.started_at))
+        {
+            started_at = last.started_at.plus(1);
         }
+        let identity = self.core.backend().clone();
+        let boot_id = format!("{}-{}", identity.incarnation, self.run.life);
+        let initial = NodeStatus {
+            agent: self.program.clone(),
+            credentials: self.files.credentials.clone(),
+            ..initial_status(
+                cluster.clone(),
+                identity.name.clone(),
+                identity.incarnation(),
+                boot_id,
+                started_at,
+            )
+        };
+        self.core = NodeMachine::new(identity, self.core.state().clone());
+        self.core.start(self.run.status.insert(resume_status(initial, last)), now);
     }
 
-    /// A new agent process: its words come after those of the one before, and a probation begins anew with it.
-    pub(crate) fn start_agent(&mut self, now: Timestamp) {
-        self.probation = self.probation.take().map(|_| Probation::begun(now));
-        let shown = self.clock(now);
-        let again = shown == self.run.started_at;
-        self.run.started_at = if again { shown.plus(1) } else { shown };
-        self.run.sequence = 0;
+    pub(crate) fn set_unit(
+        &mut self,
+        component: &ComponentName,
+        state: UnitState,
+        now: Timestamp,
+    ) -> &mut Unit {
+        let since = self.clock(now);
+        let unit = self.units.entry(component.clone()).or_default();
+        (unit.state, unit.since) = (state, since);
+        unit
+    }
+
+    /// Begins a round of the agent: resolves its open starts, and returns what it sees on the host.
+    pub(crate) fn observe(&mut self, manifest: Arc<Manifest>) -> Observation {
+        let Ok(()) = self.core.resolve_starts(|name| Some(snapshot(self.units.get(name))));
+        let observe = |name: ComponentName| {
+            let component = manifest.components.iter().find(|component| component.name == name);
+            let checks = component.zip(self.run.checks.get(&name));
+            let observed = ComponentObservation {
+                unit: snapshot(self.units.get(&name)),
+                checks: checks.map(|(component, checks)| checks.results_of(component)).unwrap_or_default(),
+                workload: self.tasks.get(&name).copied(),
+            };
+            (name, observed)
+        };
+        let components = self.core.watched_components().into_iter().map(observe).collect();
+        Observation { manifest, files: self.files.clone(), components, reading_logs: false }
+    }
+}
+
+/// What systemd would report. `since_boot` stays 0, so the agent does not wait to see whether a new process stays up.
+fn snapshot(unit: Option<&Unit>) -> UnitSnapshot {
+    let state = unit.map_or(UnitState::Inactive, |unit| unit.state);
+    UnitSnapshot {
+        state,
+        words: format!("{state:?}").to_lowercase(),
+        invocation: unit.filter(|unit| unit.started_since_boot).map(|unit| unit.starts.to_string()),
+        since: unit.map(|unit| unit.since).unwrap_or_default(),
+        ..UnitSnapshot::default()
     }
 }
 

@@ -10,7 +10,7 @@ use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{Validation, ValidationRequest};
 use serde_json::Value;
 
-pub use crate::bucket::{Lane, Limit};
+pub use crate::rate_limit::{Lane, Limit};
 use read::Reader;
 
 mod read;

@@ -14,13 +14,14 @@ use castrum_provider::{
 use serde_json::Value;
 
 use crate::audit::Happened;
-use crate::bucket::{Bucket, Lane};
-use crate::chance::Dice;
-use crate::file::{WorldError, resume};
+use crate::events::What;
 use crate::node::Node;
-use crate::place::Create;
+use crate::persistence::{WorldError, resume};
+use crate::random::Dice;
+use crate::rate_limit::{Bucket, Lane};
+use crate::resources::Create;
 use crate::settings::{Range, Settings, SettingsError};
-use crate::state::{Rules, State, What};
+use crate::state::{Rules, State};
 use crate::world::World;
 
 /// Why a simulated site cannot be had.
@@ -74,7 +75,8 @@ impl Sim {
     /// One call: it counts against the limits, takes its time, and may fail before or after its effect.
     async fn call<R>(
         &self,
-        (lane, path): (Lane, Option<&ResourcePath>),
+        lane: Lane,
+        path: Option<&ResourcePath>,
         effect: impl FnOnce(&mut State, u64) -> Result<R, Failure>,
     ) -> Result<R, Failure> {
         let (verb, name) = (lane.verb(), path.map_or("", |path| path.name.as_str()));
@@ -165,9 +167,9 @@ impl Sim {
         };
         if faults.stale == 0 {
             // What was remembered is of a time when looks could be old.
-            state.past = crate::past::Past::default();
+            state.past = crate::history::Past::default();
         }
-        let mut seen = state.past.seen_in((&state.place, &self.site), now, age);
+        let mut seen = state.past.seen_in(&state.place, &self.site, now, age);
         for path in state.ghosts.iter().filter(|path| path.site == self.site) {
             seen.entry(path.clone()).or_insert_with(|| ghost(path));
         }
@@ -186,7 +188,7 @@ impl Sim {
         if let Some(resource) = state.place.find(path) {
             let off = resource.machine.as_ref().is_some_and(|machine| machine.power == PowerState::Off);
             if off {
-                set_power(state, path, PowerState::On);
+                state.set_power(path, PowerState::On);
             }
             let changed = state.place.change(path, &spec, &needs) || off;
             return Ok(if changed { Change::Changed } else { Change::Unchanged });
@@ -207,14 +209,14 @@ impl Sim {
                 "simulated: there is no room for more machines",
             ));
         }
-        let key = idempotency_key(&state.cluster, path, wanted.generation);
+        let key = idempotency_key(&state.cluster, path);
         let create = Create { path, key, spec, needs, ready_at: now.plus(takes), now };
         if state.place.create(create)
             && let ResourceSpec::Machine(machine) = &wanted.spec
         {
             let id = state.place.find(path).map(|resource| resource.id.clone()).unwrap_or_default();
             let boot_data = wanted.boot_data.as_ref().map(castrum_provider::BootData::expose);
-            let node = Node::new(path.clone(), machine.role, id, boot_data);
+            let node = Node::new(machine.node.clone(), path.clone(), machine.role, id, boot_data);
             add_node(state, &machine.node, node, takes);
         }
         Ok(Change::Created)
@@ -248,27 +250,9 @@ fn add_node(state: &mut State, name: &NodeName, mut node: Node, takes: u64) {
     state.record(name, || Happened::Made);
     let rules = &state.sites[&site];
     if let Some(after) = rules.settings.faults.freezes.get(name) {
-        state.agenda.add(state.time.plus(*after), (name, life), What::Hangs);
+        state.agenda.add(state.time.plus(*after), name, life, What::Hangs);
     }
     state.boot(name, takes);
-}
-
-pub(crate) fn set_power(state: &mut State, path: &ResourcePath, wanted: PowerState) {
-    let Ok(name) = path.name.parse::<NodeName>() else { return };
-    let Some(machine) = state.place.find_mut(path).and_then(|resource| resource.machine.as_mut()) else {
-        return;
-    };
-    let before = std::mem::replace(&mut machine.power, wanted);
-    match (before, wanted) {
-        (PowerState::On, PowerState::Paused) => state.freeze(&name, |node| node.paused = true),
-        (PowerState::Paused, PowerState::On) => state.thaw(&name),
-        (_, PowerState::Off) if before != PowerState::Off => state.lose_power(&name),
-        (PowerState::Off, PowerState::On) => {
-            state.record(&name, || Happened::On);
-            state.boot(&name, 0);
-        }
-        _ => {}
-    }
 }
 
 #[async_trait]
@@ -296,7 +280,7 @@ impl Provider for Sim {
         let taken_at = self.world.now();
         let blind =
             |reason: &str| Observation { blind: vec![self.blind(reason)], taken_at, ..Default::default() };
-        let look = self.call((Lane::Observe, None), |state, _| {
+        let look = self.call(Lane::Observe, None, |state, _| {
             let nth = state.call(format!("{}/blind", self.site));
             Ok((self.look(state, nth), nth))
         });
@@ -322,7 +306,7 @@ impl Provider for Sim {
             ResourceKind::Machine => Lane::Machine,
             _ => Lane::Network,
         };
-        let made = self.call((lane, Some(&wanted.path)), |state, takes| self.make(state, wanted, takes));
+        let made = self.call(lane, Some(&wanted.path), |state, takes| self.make(state, wanted, takes));
         let change = made.await?;
         let ready_at =
             self.world.look(|state| state.place.find(&wanted.path).map(|resource| resource.ready_at));
@@ -336,7 +320,7 @@ impl Provider for Sim {
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
-        self.call((Lane::Remove, Some(path)), |state, _| {
+        self.call(Lane::Remove, Some(path), |state, _| {
             if self.settings.faults.held.contains(&path.name) {
                 return Err(Failure::new(FailureClass::NotReady, "simulated: something still uses it"));
             }
@@ -389,13 +373,13 @@ impl Images for Sim {
 #[async_trait]
 impl Power for Sim {
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
-        self.call((Lane::Power, Some(machine)), |state, _| power_of(state, machine)).await
+        self.call(Lane::Power, Some(machine), |state, _| power_of(state, machine)).await
     }
 
     async fn set(&self, machine: &ResourcePath, wanted: PowerState) -> Result<(), Failure> {
-        self.call((Lane::Power, Some(machine)), |state, _| {
+        self.call(Lane::Power, Some(machine), |state, _| {
             power_of(state, machine)?;
-            set_power(state, machine, wanted);
+            state.set_power(machine, wanted);
             Ok(())
         })
         .await

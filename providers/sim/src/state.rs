@@ -1,23 +1,25 @@
-//! The world's state, and the agenda by which it goes on.
+//! The state of the simulated world, and the lifecycle of its machines: boot, join, agent update, freeze and power loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_agent_core::{Action, AgentDue, Offer, agent_due, judge_offer};
+use castrum_agent_core::{AgentDue, agent_due};
 use castrum_model::manifest::Manifest;
-use castrum_model::names::{
-    ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, SiteName, Timestamp,
-};
+use castrum_model::names::{ClusterId, Digest, NodeName, ResourcePath, Role, SiteName, Timestamp};
+use castrum_model::resource::PowerState;
 use castrum_model::status::GivenUp;
 
+use crate::agent::Scene;
 use crate::audit::{Happened, Happening};
-use crate::bucket::{Bucket, Lane};
-use crate::chance::Dice;
 use crate::clock::EPOCH;
-use crate::life::{Bench, Scene};
+use crate::events::{Agenda, Due, What};
+use crate::faults::Trouble;
+use crate::history::Past;
 use crate::node::{Agent, Node, System};
-use crate::past::Past;
-use crate::place::Place;
+use crate::peers::Around;
+use crate::random::Dice;
+use crate::rate_limit::{Bucket, Lane};
+use crate::resources::Place;
 use crate::settings::Settings;
 
 /// Everything there is.
@@ -73,106 +75,7 @@ impl Rules {
 #[derive(Debug, Clone)]
 pub(crate) struct Held {
     pub(crate) manifest: Arc<Manifest>,
-    pub(crate) content: Digest,
     pub(crate) version: u64,
-}
-
-/// What nodes see of each other.
-#[derive(Debug, Default, Clone)]
-pub(crate) struct Around {
-    /// The masters whose agents work, with the blobs that each serves.
-    pub(crate) masters: BTreeMap<NodeName, BTreeSet<Digest>>,
-    /// The nodes that answer for their membership of each component.
-    pub(crate) members: BTreeMap<ComponentName, BTreeSet<NodeName>>,
-    /// The members of what masters are asked to change the members of.
-    pub(crate) benches: BTreeMap<ComponentName, Bench>,
-    /// The masters that reach others and are reached.
-    pub(crate) connected: BTreeSet<NodeName>,
-    /// Who founded each membership; more than one is a mistake.
-    pub(crate) founders: BTreeMap<ComponentName, Vec<NodeName>>,
-    /// The nodes that wait to be admitted.
-    pub(crate) waiting: BTreeSet<NodeName>,
-    /// The newest version of anything that is told, and whose word has which.
-    pub(crate) version: u64,
-    pub(crate) words: BTreeMap<u64, NodeName>,
-    /// Who was admitted at which version. That is known at once, and their first word comes later.
-    pub(crate) admitted: BTreeMap<u64, NodeName>,
-}
-
-impl Around {
-    pub(crate) fn serves(&self, digest: &Digest) -> bool {
-        self.masters.values().any(|blobs| blobs.contains(digest))
-    }
-
-    /// Gives out the next version, at which `node` has something to tell.
-    pub(crate) fn tell(&mut self, node: &NodeName, before: u64) -> u64 {
-        self.words.remove(&before);
-        self.version += 1;
-        self.words.insert(self.version, node.clone());
-        self.version
-    }
-
-    /// A master serves the blobs that it has, to whoever reaches it; of one that lies nobody takes any.
-    pub(crate) fn serve(&mut self, name: &NodeName, node: &Node) {
-        if node.role == Role::Master && !node.trouble.unreachable {
-            let blobs = if node.trouble.lies { BTreeSet::new() } else { node.facts.blobs.clone() };
-            self.masters.insert(name.clone(), blobs);
-        }
-    }
-
-    /// Forgets what a node answered for.
-    pub(crate) fn forget(&mut self, node: &NodeName) {
-        self.masters.remove(node);
-        self.connected.remove(node);
-        self.members.values_mut().for_each(|members| {
-            members.remove(node);
-        });
-    }
-}
-
-/// What happens when.
-#[derive(Debug, Default, Clone)]
-pub(crate) struct Agenda {
-    entries: BTreeMap<(Timestamp, u64), Due>,
-    count: u64,
-}
-
-#[derive(Debug, Clone)]
-struct Due {
-    node: NodeName,
-    life: u64,
-    what: What,
-}
-
-/// Something that happens to a node.
-#[derive(Debug, Clone)]
-pub(crate) enum What {
-    Booted,
-    Hangs,
-    Joins,
-    /// It asks the masters for its manifest.
-    Pulls,
-    /// Another agent has taken over, or has tried to.
-    Succeeds(Digest),
-    /// An action ends, begun for a manifest.
-    Ends(Box<Action>, Arc<Manifest>),
-    /// The checks of a component give a result, for a process that was started with something.
-    Checks(ComponentName, Option<Digest>),
-    /// A task of a component's workload ends on a drained node.
-    TaskEnds(ComponentName),
-    Decides,
-    Says,
-}
-
-impl Agenda {
-    pub(crate) fn add(&mut self, at: Timestamp, (node, life): (&NodeName, u64), what: What) {
-        self.count += 1;
-        self.entries.insert((at, self.count), Due { node: node.clone(), life, what });
-    }
-
-    pub(crate) fn next(&self) -> Option<Timestamp> {
-        self.entries.first_key_value().map(|((at, _), _)| *at)
-    }
 }
 
 impl State {
@@ -197,10 +100,7 @@ impl State {
 
     /// Lets everything happen that is due until `now`.
     pub(crate) fn advance(&mut self, now: Timestamp) {
-        while let Some(entry) = self.agenda.entries.first_entry()
-            && entry.key().0 <= now
-        {
-            let ((at, _), due) = entry.remove_entry();
+        while let Some((at, due)) = self.agenda.pop_due(now) {
             self.time = self.time.max(at);
             self.happens(due);
         }
@@ -247,7 +147,7 @@ impl State {
             return;
         }
         let millis = rules.dice.within(rules.settings.latency.boot, ("boot", name, node.run.life));
-        self.agenda.add(now.plus(after + millis), (name, node.run.life), What::Booted);
+        self.agenda.add(now.plus(after + millis), name, node.run.life, What::Booted);
     }
 
     fn booted(&mut self, name: &NodeName) {
@@ -260,7 +160,7 @@ impl State {
                 node.agent = Agent::Joining;
                 let site = &self.sites[&node.machine.site];
                 let millis = site.dice.within(site.settings.latency.join, ("join", name, node.run.life));
-                self.agenda.add(now.plus(millis), (name, node.run.life), What::Joins);
+                self.agenda.add(now.plus(millis), name, node.run.life, What::Joins);
             }
         }
     }
@@ -275,7 +175,7 @@ impl State {
             self.around.waiting.insert(name.clone());
             return;
         }
-        node.facts.pinned.extend(boot.agent.clone());
+        node.files.pinned.extend(boot.agent.clone());
         node.program.clone_from(&boot.agent);
         self.admit(name);
     }
@@ -298,14 +198,14 @@ impl State {
         if !node.is_awake() {
             return;
         }
-        node.start_agent(now);
+        node.start_agent(&self.cluster, now);
         self.reappears(name);
     }
 
     /// A node is there again for the others; it pulls its manifest and decides.
     pub(crate) fn reappears(&mut self, name: &NodeName) {
         let Some(node) = self.nodes.get(name).filter(|node| node.is_awake()) else { return };
-        for (component, held) in &node.facts.components {
+        for (component, held) in &node.core.state().components {
             if held.member && !node.trouble.unreachable {
                 self.around.members.entry(component.clone()).or_default().insert(name.clone());
             }
@@ -315,13 +215,8 @@ impl State {
             self.around.serve(name, node);
             self.master_serves();
         }
-        if let Some(mut scene) = self.scene(name) {
-            scene.speaks();
-        }
         self.pulls(name);
-        if let Some(mut scene) = self.scene(name) {
-            scene.decides();
-        }
+        self.converge(name);
     }
 
     /// A master serves something new: those who waited for it try again.
@@ -329,13 +224,13 @@ impl State {
         let now = self.time;
         for name in std::mem::take(&mut self.around.waiting) {
             if let Some(node) = self.nodes.get(&name) {
-                self.agenda.add(now, (&name, node.run.life), What::Joins);
+                self.agenda.add(now, &name, node.run.life, What::Joins);
             }
         }
         if self.around.masters.len() == 1 {
             for (name, node) in &self.nodes {
-                if self.held.get(name).is_some_and(|held| held.manifest.generation > node.generation()) {
-                    self.agenda.add(now, (name, node.run.life), What::Pulls);
+                if self.held.get(name).is_some_and(|held| held.manifest.generation > node.core.generation()) {
+                    self.agenda.add(now, name, node.run.life, What::Pulls);
                 }
             }
         }
@@ -350,32 +245,29 @@ impl State {
         let lies = |name| self.nodes.get(name).is_some_and(|node: &Node| node.trouble.lies);
         let replayed = self.replaced.get(name).filter(|_| self.around.masters.keys().any(lies));
         if let Some(held) = replayed.cloned() {
-            self.offered(name, held);
+            self.offer(name, held.manifest);
         }
         let Some(held) = self.held.get(name).cloned() else { return };
-        let is_older = self.nodes.get(name).is_none_or(|node| held.manifest.generation < node.generation());
+        let is_older =
+            self.nodes.get(name).is_none_or(|node| held.manifest.generation < node.core.generation());
         if !is_older && !self.yields(name) {
-            self.offered(name, held);
+            self.offer(name, held.manifest);
         }
     }
 
-    /// The node takes the manifest, if it may.
-    fn offered(&mut self, name: &NodeName, Held { manifest, content, .. }: Held) {
-        let Some(node) = self.nodes.get_mut(name) else { return };
-        if manifest.incarnation.as_ref().is_some_and(|named| *named != node.incarnation) {
-            return;
+    /// Offers a manifest to the node's agent.
+    fn offer(&mut self, name: &NodeName, manifest: Arc<Manifest>) {
+        let (now, generation) = (self.time, manifest.generation);
+        if self.nodes.get_mut(name).is_some_and(|node| matches!(node.core.accept(manifest, now), Ok(true))) {
+            self.record(name, || Happened::TookUp(generation));
+            self.converge(name);
         }
-        let generation = manifest.generation;
-        // The generation is the one that was taken up last, also by a node that went back from it.
-        if let Some(known) = &node.content
-            && judge_offer((node.generation(), known), (generation, &content)) != Offer::Newer
-        {
-            return;
-        }
-        node.accept(&manifest, self.time);
-        self.record(name, || Happened::TookUp(generation));
+    }
+
+    /// Lets the node's agent react to a change.
+    pub(crate) fn converge(&mut self, name: &NodeName) {
         if let Some(mut scene) = self.scene(name) {
-            scene.decides();
+            scene.converge();
         }
     }
 
@@ -394,7 +286,7 @@ impl State {
         node.run.successor = Some(blob.digest.clone());
         let millis = if self.around.serves(&blob.digest) { SUCCESSION_MS } else { SERVED_AGAIN_MS };
         let what = What::Succeeds(blob.digest.clone());
-        self.agenda.add(self.time.plus(millis), (name, node.run.life), what);
+        self.agenda.add(self.time.plus(millis), name, node.run.life, what);
         true
     }
 
@@ -412,10 +304,9 @@ impl State {
             let reason = "simulated: it does not come up".to_owned();
             node.given_up = Some(GivenUp { agent: agent.clone(), reason });
         } else {
-            node.facts.pinned.insert(agent.clone());
+            node.files.pinned.insert(agent.clone());
             node.program = Some(agent.clone());
         }
-        node.lose_memory();
         self.record(name, || Happened::Succeeded(agent));
         self.agent_runs(name);
     }
@@ -441,7 +332,7 @@ impl State {
         (node.paused, node.hung) = (false, false);
         let (life, deferred) = (node.run.life, std::mem::take(&mut node.run.deferred));
         for what in deferred {
-            self.agenda.add(now, (name, life), what);
+            self.agenda.add(now, name, life, what);
         }
         if was_frozen {
             self.record(name, || Happened::Frozen(false));
@@ -465,6 +356,45 @@ impl State {
         if node.role == Role::Master && !self.nodes.values().any(|node| node.role == Role::Master) {
             self.held.clear();
             self.replaced.clear();
+        }
+    }
+
+    /// Switches a machine on or off, or pauses it.
+    pub(crate) fn set_power(&mut self, path: &ResourcePath, wanted: PowerState) {
+        let Ok(name) = path.name.parse::<NodeName>() else { return };
+        let Some(machine) = self.place.find_mut(path).and_then(|resource| resource.machine.as_mut()) else {
+            return;
+        };
+        let before = std::mem::replace(&mut machine.power, wanted);
+        match (before, wanted) {
+            (PowerState::On, PowerState::Paused) => self.freeze(&name, |node| node.paused = true),
+            (PowerState::Paused, PowerState::On) => self.thaw(&name),
+            (_, PowerState::Off) if before != PowerState::Off => self.lose_power(&name),
+            (PowerState::Off, PowerState::On) => {
+                self.record(&name, || Happened::On);
+                self.boot(&name, 0);
+            }
+            _ => {}
+        }
+    }
+
+    /// Changes the faults of a node.
+    pub(crate) fn trouble(&mut self, name: &NodeName, change: impl FnOnce(&mut Trouble)) {
+        let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
+        let was_heard = node.is_heard();
+        change(&mut node.trouble);
+        let (is_heard, trouble) = (node.is_heard(), node.trouble);
+        if was_heard && !is_heard {
+            node.silent_since = now;
+        }
+        self.record(name, || Happened::Troubled(trouble));
+        self.around.forget(name);
+        self.reappears(name);
+        if is_heard
+            && !was_heard
+            && let Some(mut scene) = self.scene(name)
+        {
+            scene.says();
         }
     }
 

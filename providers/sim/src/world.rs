@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use castrum_agent_core::UnitState;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourcePath, Timestamp};
-use castrum_provider::{Clock, Fleet, PowerState};
+use castrum_provider::{Clock, PowerState};
 use tokio::sync::Notify;
 
 use crate::audit::{Audit, Happened, Happening};
 use crate::clock::SimClock;
-use crate::file::{Keeper, WorldError};
-use crate::fleet::SimFleet;
+use crate::faults::Trouble;
 use crate::node::{Agent, Node};
+use crate::persistence::{Keeper, WorldError};
 use crate::state::State;
 
 /// Everything that exists in the simulated sites of one cluster. All of them, and all installers, share one.
@@ -99,11 +99,6 @@ impl World {
         result
     }
 
-    /// The nodes, as one installer talks to them. While it exists, nodes that ask to join are admitted.
-    pub fn fleet(self: &Arc<Self>) -> Arc<dyn Fleet> {
-        Arc::new(SimFleet::attach(Arc::clone(self)))
-    }
-
     /// The clock that everything here goes by.
     pub fn clock(&self) -> Arc<dyn Clock> {
         Arc::new(self.clock.clone())
@@ -149,7 +144,7 @@ impl World {
                 let status = node.run.status.as_ref();
                 let components = status.into_iter().flat_map(|status| &status.components);
                 let line = |(name, component): (&ComponentName, &castrum_model::status::ComponentStatus)| {
-                    let member = node.facts.components.get(name).is_some_and(|held| held.member);
+                    let member = node.core.state().components.get(name).is_some_and(|held| held.member);
                     format!("{name} {}{}", component.phase, if member { ", member" } else { "" })
                 };
                 components.map(line).collect()
@@ -162,7 +157,7 @@ impl World {
     pub fn admitted(&self) -> BTreeMap<NodeName, (String, Timestamp)> {
         self.look(|state| {
             let admitted = state.nodes.iter().filter(|(_, node)| node.agent == Agent::Running);
-            let told = |node: &Node| (node.incarnation.clone(), node.run.admitted_at);
+            let told = |node: &Node| (node.core.backend().incarnation.clone(), node.run.admitted_at);
             admitted.map(|(name, node)| (name.clone(), told(node))).collect()
         })
     }
@@ -197,28 +192,68 @@ impl World {
 
     /// Ends a node's agent as `kill -9` does; the service manager starts another.
     pub fn kill_agent(&self, node: &NodeName) {
-        self.change(|state| {
-            if let Some(node) = state.nodes.get_mut(node).filter(|node| node.is_awake()) {
-                node.lose_memory();
-            }
-            state.agent_runs(node);
-        });
+        self.change(|state| state.agent_runs(node));
     }
 
     /// Ends a component's process on a node; its unit has failed then.
     pub fn crash(&self, node: &NodeName, component: &ComponentName) {
         self.change(|state| {
-            if let Some(held) =
-                state.nodes.get_mut(node).and_then(|node| node.facts.components.get_mut(component))
-            {
-                held.unit.state = UnitState::Failed;
-                held.checks.clear();
+            let (now, found) = (state.time, state.nodes.get_mut(node));
+            if let Some(found) = found.filter(|found| found.core.state().components.contains_key(component)) {
+                found.set_unit(component, UnitState::Failed, now);
+                found.run.checks.remove(component);
                 state.record(node, || Happened::Crashed(component.clone()));
             }
-            if let Some(mut scene) = state.scene(node) {
-                scene.decides();
+            state.converge(node);
+        });
+    }
+
+    /// Changes what is wrong with a node, if there is such a node. A new machine has nothing of it.
+    pub fn trouble(&self, node: &NodeName, change: impl FnOnce(&mut Trouble)) {
+        self.change(|state| state.trouble(node, change));
+    }
+
+    /// Cuts the power of a node; its place shows the machine as off.
+    pub fn cut_power(&self, node: &NodeName) {
+        self.power(node, PowerState::Off);
+    }
+
+    /// Switches a node's machine on.
+    pub fn restore_power(&self, node: &NodeName) {
+        self.power(node, PowerState::On);
+    }
+
+    fn power(&self, node: &NodeName, wanted: PowerState) {
+        self.change(|state| {
+            if let Some(machine) = state.nodes.get(node).map(|node| node.machine.clone()) {
+                state.set_power(&machine, wanted);
             }
         });
+    }
+
+    /// Loses the machine of a node, with all on it.
+    pub fn lose(&self, node: &NodeName) {
+        self.change(|state| {
+            if let Some(machine) = state.nodes.get(node).map(|node| node.machine.clone()) {
+                state.past.begin(&state.place, &machine);
+                state.place.remove(&machine);
+                state.past.note(&state.place, &machine, state.time);
+                state.lose_machine(node, false);
+            }
+        });
+    }
+
+    /// The components that each node carries, whatever it says of itself.
+    pub fn carried(&self) -> BTreeMap<NodeName, BTreeSet<ComponentName>> {
+        self.look(|state| {
+            let carried = |node: &Node| node.core.state().components.keys().cloned().collect();
+            state.nodes.iter().map(|(name, node)| (name.clone(), carried(node))).collect()
+        })
+    }
+
+    /// Who founded each membership.
+    pub fn founders(&self) -> BTreeMap<ComponentName, Vec<NodeName>> {
+        self.look(|state| state.around.founders.clone())
     }
 
     /// When a component's phase last changed on any node: once all is well, when it became so.

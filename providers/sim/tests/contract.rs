@@ -16,7 +16,7 @@ fn path(text: &str) -> ResourcePath {
 
 fn network() -> Wanted {
     let spec = ResourceSpec::Network(NetworkSpec { nodes: 8, cidr: None });
-    Wanted { path: path("here/network/main"), spec, generation: 0, boot_data: None }
+    Wanted { path: path("here/network/main"), spec, boot_data: None }
 }
 
 fn machine(memory_mib: u32) -> Wanted {
@@ -33,7 +33,7 @@ fn machine(memory_mib: u32) -> Wanted {
         settings: [].into(),
     }));
     let boot_data = Some(BootData::new("#cloud-config\n{}\n".to_owned()));
-    Wanted { path: path("here/machine/masters-1"), spec, generation: 0, boot_data }
+    Wanted { path: path("here/machine/masters-1"), spec, boot_data }
 }
 
 fn site(world: &Arc<World>, settings: Settings) -> Sim {

@@ -5,15 +5,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use russh::client::{AuthResult, Handle};
+use russh::client::{AuthResult, Handle, Handler};
 use russh::keys::agent::AgentIdentity;
 use russh::keys::agent::client::AgentClient;
 use russh::keys::key::PrivateKeyWithHashAlg;
 use russh::keys::{HashAlg, PrivateKey, PublicKey};
 use tokio::net::UnixStream;
 
-use super::connect::Client;
-use super::error::{SshError, fingerprint};
+use crate::error::{SshError, fingerprint};
 
 /// The identities that are offered to a host.
 #[derive(Clone, Default)]
@@ -39,12 +38,12 @@ impl fmt::Debug for Auth {
 
 impl Auth {
     /// The agent on `socket`, if there is one, and the key files that OpenSSH looks for in `home/.ssh`.
-    pub fn for_user(home: &Path, socket: Option<PathBuf>) -> Self {
+    pub(crate) fn for_user(home: &Path, socket: Option<PathBuf>) -> Self {
         let files = ["id_ed25519", "id_ecdsa", "id_rsa"].map(|name| home.join(".ssh").join(name));
         Self { agent: socket, files: files.to_vec(), ..Self::default() }
     }
 
-    /// As [`Self::for_user`], for the user that runs this process (`HOME`, `SSH_AUTH_SOCK`).
+    /// The agent and the default key files of the user that runs this process (`HOME`, `SSH_AUTH_SOCK`).
     pub fn from_environment() -> Self {
         let home = std::env::home_dir().unwrap_or_default();
         Self::for_user(&home, std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from))
@@ -99,15 +98,9 @@ impl Auth {
     }
 }
 
-/// Reads an unencrypted private key (OpenSSH or PKCS#8 text).
-pub fn parse_private_key(text: &str) -> Result<PrivateKey, SshError> {
-    russh::keys::decode_secret_key(text, None)
-        .map_err(|error| SshError::Key { name: "in memory".to_owned(), reason: error.to_string() })
-}
-
 /// Authenticates `user` with the first identity that the server takes.
 pub(crate) async fn authenticate(
-    handle: &mut Handle<Client>,
+    handle: &mut Handle<impl Handler>,
     address: &str,
     user: &str,
     auth: &Auth,
@@ -140,15 +133,15 @@ impl FileKey {
     }
 }
 
-struct Login<'a> {
-    handle: &'a mut Handle<Client>,
+struct Login<'a, H: Handler> {
+    handle: &'a mut Handle<H>,
     user: &'a str,
     tried: Vec<String>,
     /// The server ended it; more offers are of no use.
     over: bool,
 }
 
-impl Login<'_> {
+impl<H: Handler> Login<'_, H> {
     async fn with_memory(&mut self, auth: &Auth) -> bool {
         for key in &auth.keys {
             let name = format!("key {}", fingerprint(key.public_key()));

@@ -3,16 +3,18 @@
 //! As in OpenSSH the first value wins, but key files add up. `Match` knows `all`, `host`, `originalhost`, `user` and
 //! `localuser`; a block with another criterion never applies, since nothing of the configuration is executed here.
 //! `StrictHostKeyChecking` is read and has no effect: every policy here is as strict as `yes` already.
+//!
+//! The `ssh2-config` crate (0.9) cannot replace this module: it supports neither `Match` nor `%` tokens.
 
-mod read;
+mod parser;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use self::read::{Reader, in_home};
-use super::auth::Auth;
-use super::error::SshError;
-use super::pattern;
+use self::parser::{Reader, in_home};
+use crate::auth::Auth;
+use crate::error::SshError;
+use crate::pattern;
 
 /// The settings of a user's SSH client.
 #[derive(Debug, Clone, Default)]

@@ -1,12 +1,10 @@
 //! What can go wrong between here and a command's end on another machine, and what a person can do about it.
 
-use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{fmt, io};
 
 use russh::keys::{HashAlg, PublicKey};
-
-use super::exec::ExitStatus;
 
 /// A failure of the SSH transport. It never carries a secret: commands do not either.
 #[derive(Debug, thiserror::Error)]
@@ -98,14 +96,6 @@ pub enum SshError {
         /// The deadline.
         after: Duration,
     },
-    /// A receiver of a stream took nothing for too long, and was dropped.
-    #[error("`{address}` took no data for {after:?} and was dropped")]
-    Stalled {
-        /// Host and port.
-        address: String,
-        /// How long it was waited for.
-        after: Duration,
-    },
     /// The session ended under way.
     #[error("the session with `{address}` was lost: {reason}")]
     Lost {
@@ -114,7 +104,7 @@ pub enum SshError {
         /// What was seen last.
         reason: String,
     },
-    /// The server refused a channel, a command or a forwarding.
+    /// The server refused a channel or a command.
     #[error("`{address}` refused {what}: {reason}")]
     Refused {
         /// Host and port.
@@ -122,6 +112,16 @@ pub enum SshError {
         /// What was asked for.
         what: String,
         /// What it said.
+        reason: String,
+    },
+    /// The server refused to open a tunnel.
+    #[error("`{address}` refused a tunnel to `{destination}`: {reason}")]
+    TunnelRefused {
+        /// Host and port.
+        address: String,
+        /// The host and port that the server was asked to connect to.
+        destination: String,
+        /// The server's reason.
         reason: String,
     },
     /// What should be sent could not be read.
@@ -182,12 +182,14 @@ impl SshError {
             Self::Unreachable { .. } | Self::Handshake { .. } | Self::HostKeyProofMissing { .. } => {
                 SshErrorKind::Unreachable
             }
-            Self::AuthRefused { .. } | Self::Refused { .. } => SshErrorKind::Refused,
+            Self::AuthRefused { .. } | Self::Refused { .. } | Self::TunnelRefused { .. } => {
+                SshErrorKind::Refused
+            }
             Self::HostKeyMismatch { .. } | Self::HostKeyUnknown { .. } | Self::HostKeyUnproven { .. } => {
                 SshErrorKind::HostKey
             }
             Self::CommandFailed { .. } => SshErrorKind::Command,
-            Self::TimedOut { .. } | Self::Stalled { .. } => SshErrorKind::TimedOut,
+            Self::TimedOut { .. } => SshErrorKind::TimedOut,
             Self::Lost { .. } => SshErrorKind::Lost,
             Self::Source(_) | Self::Key { .. } | Self::File { .. } | Self::Config { .. } | Self::Argument => {
                 SshErrorKind::Local
@@ -213,7 +215,7 @@ impl SshError {
                 format!("compare it on the machine's console, then declare the host key `{line}`")
             }
             Self::Key { .. } => "load it into ssh-agent (`ssh-add`)".into(),
-            Self::Refused { what, .. } if what.starts_with("a tunnel") => {
+            Self::TunnelRefused { .. } => {
                 "look at `AllowTcpForwarding` of the server, and whether anything listens there".into()
             }
             _ => return None,
@@ -240,4 +242,29 @@ fn unreachable_hint(source: &io::Error) -> Option<String> {
 /// The fingerprint of a key as OpenSSH shows it: algorithm and `SHA256:...`.
 pub fn fingerprint(key: &PublicKey) -> String {
     format!("{} {}", key.algorithm(), key.fingerprint(HashAlg::Sha256))
+}
+
+/// How a command ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ExitStatus {
+    /// It exited.
+    Code(u32),
+    /// A signal ended it.
+    Signal(String),
+}
+
+impl ExitStatus {
+    /// Whether it exited with 0.
+    pub fn is_success(&self) -> bool {
+        *self == Self::Code(0)
+    }
+}
+
+impl fmt::Display for ExitStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Code(code) => write!(f, "exit status {code}"),
+            Self::Signal(name) => write!(f, "signal {name}"),
+        }
+    }
 }

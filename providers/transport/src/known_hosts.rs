@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use russh::keys::PublicKey;
 use russh::keys::ssh_key::known_hosts::{Entry, HostPatterns, Marker};
 
-use super::error::SshError;
-use super::pattern;
+use crate::error::SshError;
+use crate::pattern;
 
 /// The keys on record for one host.
 #[derive(Debug, Default)]

@@ -4,34 +4,30 @@
 //! because a person shrugged, everything has a deadline, and a session that dies wakes whoever waits on it.
 //!
 //! ```text
-//! ClientConfig ──route──▶ Route ──Session::open──▶ Session ──exec · exec_streaming · upload · tunnel · shell
+//! ClientConfig ──route──▶ Route ──Session::open──▶ Session ──exec · exec_streaming · tunnel · shell
 //!  ~/.ssh/config          hops                     one TCP connection (or a tunnel of the hop before)
 //! ```
 
 mod auth;
-mod channel;
 mod config;
-mod connect;
 mod error;
-mod exec;
-mod hostkey;
+mod host_key;
 mod known_hosts;
-mod line;
 mod pattern;
 mod quote;
 mod route;
 mod session;
-mod shell;
-mod tunnel;
+mod target;
 
-pub use auth::{Auth, parse_private_key};
+pub use auth::Auth;
 pub use config::{ClientConfig, HostSettings};
-pub use error::{SshError, SshErrorKind, fingerprint};
-pub use exec::{Chunk, ExitStatus, Limits, Output, Stdin, Streaming};
-pub use hostkey::{HostKeyPolicy, HostKeyProof, KnownHosts, parse_public_key};
+pub use error::{ExitStatus, SshError, SshErrorKind, fingerprint};
+pub use host_key::{HostKeyPolicy, HostKeyProof, KnownHosts, parse_public_key};
 pub use quote::{command_line, quote};
-pub use route::{Hop, Route, RouteRequest, Target};
+pub use route::{Hop, Route, RouteRequest};
 pub use russh::keys::{PrivateKey, PublicKey};
 pub use session::Session;
-pub use shell::{ShellInput, TerminalSize};
-pub use tunnel::Tunnel;
+pub use session::exec::{Chunk, Limits, Output, Stdin, Streaming};
+pub use session::shell::{ShellInput, TerminalSize};
+pub use session::tunnel::Tunnel;
+pub use target::Target;

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::error::SshError;
+use crate::error::SshError;
 
 /// `argument` so that a POSIX shell reads it back as one word, unchanged.
 ///

@@ -1,35 +1,13 @@
 //! The way to a machine: the hosts to jump through, and the machine itself.
 
-use std::fmt;
-
-use super::auth::Auth;
-use super::config::{ClientConfig, HostSettings};
-use super::error::SshError;
-use super::hostkey::{HostKeyPolicy, KnownHosts};
+use crate::auth::Auth;
+use crate::config::{ClientConfig, HostSettings};
+use crate::error::SshError;
+use crate::host_key::{HostKeyPolicy, KnownHosts};
+use crate::target::Target;
 
 /// How deep jumps may lead to jumps; more is a circle in the configuration.
 const MOST_HOPS: usize = 8;
-
-/// A machine's SSH server and the user on it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
-    /// A host name or an IP address.
-    pub address: String,
-    /// The port.
-    pub port: u16,
-    /// The login name.
-    pub user: String,
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.address.contains(':') {
-            write!(f, "[{}]:{}", self.address, self.port)
-        } else {
-            write!(f, "{}:{}", self.address, self.port)
-        }
-    }
-}
 
 /// One host on the way, the machine itself included.
 #[derive(Clone)]

@@ -1,5 +1,13 @@
 //! One authenticated connection to one machine, shared by all who have something to do there.
 
+pub(crate) mod exec;
+pub(crate) mod shell;
+pub(crate) mod tunnel;
+
+mod channel;
+mod connect;
+mod stream;
+
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
@@ -10,13 +18,14 @@ use russh::keys::PublicKey;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::auth::Auth;
-use super::connect::{self, Client, News};
-use super::error::SshError;
-use super::hostkey::{HostKeyPolicy, key_line};
-use super::line::Cut;
-use super::quote::quote;
-use super::route::{Route, Target};
+use crate::auth::Auth;
+use crate::error::SshError;
+use crate::host_key::HostKeyPolicy;
+use crate::quote::quote;
+use crate::route::Route;
+use crate::session::connect::{Client, News};
+use crate::session::stream::Cut;
+use crate::target::Target;
 
 /// How long a machine may take to open a channel or a tunnel.
 pub(crate) const OPENING: Duration = Duration::from_secs(30);
@@ -89,11 +98,6 @@ impl Session {
         &self.0.host_key
     }
 
-    /// The host key as a line without comment, to be pinned from now on.
-    pub fn host_key_line(&self) -> String {
-        key_line(&self.0.host_key)
-    }
-
     /// Whether the session has ended.
     pub fn is_closed(&self) -> bool {
         self.0.handle.is_closed()
@@ -124,18 +128,6 @@ impl Session {
     pub(crate) fn lost(&self) -> SshError {
         let reason = self.0.news.end.get().map_or("the connection broke off", String::as_str);
         SshError::Lost { address: self.0.address.clone(), reason: reason.to_owned() }
-    }
-
-    /// The error for something that the server did not do.
-    pub(crate) fn refused(&self, what: &str, error: &russh::Error) -> SshError {
-        match error {
-            russh::Error::ChannelOpenFailure(reason) => SshError::Refused {
-                address: self.0.address.clone(),
-                what: what.to_owned(),
-                reason: format!("{reason:?}"),
-            },
-            _ => self.lost(),
-        }
     }
 
     pub(crate) fn timed_out(&self, what: &str, after: Duration) -> SshError {

@@ -64,7 +64,7 @@ pub struct Journal(pub Vec<Event>);
 
 impl Journal {
     pub(super) fn read(dir: &Path) -> Self {
-        let (events, _) = castrum_engine::project::read_journal(&dir.join(FILE)).expect("a journal");
+        let (events, _) = castrum_engine::state::read_journal(&dir.join(FILE)).expect("a journal");
         Self(events)
     }
 
@@ -78,7 +78,7 @@ impl Journal {
     /// The steps that the last run began.
     pub fn last_steps(&self) -> Vec<String> {
         let steps = self.last_run().iter().filter_map(|event| match &event.what {
-            What::StepStarted { id, .. } => Some(id.clone()),
+            What::StepStarted { id, .. } => Some(id.to_string()),
             _ => None,
         });
         steps.collect()
@@ -101,7 +101,7 @@ pub fn is(event: &Event, kind: &str) -> bool {
 pub fn of_step(event: &Event, kind: &str, step: &str) -> bool {
     let of = match &event.what {
         What::StepStarted { id, .. } | What::StepDone { id, .. } | What::StepFailed { id, .. } => {
-            id.starts_with(step)
+            id.to_string().starts_with(step)
         }
         _ => false,
     };

@@ -1,15 +1,15 @@
 //! A cluster of its own for each test: its project folder, the program run in it, and what is left of it afterwards.
 
-mod ground;
+mod existing_hosts;
+mod faults;
 mod host;
-mod inside;
 mod journal;
+mod monitor;
 mod nodes;
 mod process;
 mod site;
+mod slots;
 mod swarm;
-mod turn;
-mod witness;
 
 use std::fmt::Write as _;
 use std::fs;
@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use castrum_model::names::ClusterId;
 
-pub use ground::Ground;
-pub use inside::Cut;
+pub use existing_hosts::Ground;
+pub use faults::Cut;
 pub use journal::{Followed, Journal, is, of_component, of_node, of_step};
+pub use monitor::Witness;
 pub use process::{Ran, Running, catch, until, whether};
 pub use site::block_on;
-use turn::Turn;
-pub use witness::Witness;
+use slots::Turn;
 
 /// The folder of all project folders of these tests; names in it tell the next run what a killed one left.
 const PROJECTS: &str = "/var/tmp/castrum-e2e";
@@ -186,7 +186,7 @@ fn said_last(project: &Path) -> String {
 
 /// The programs under test.
 pub fn program() -> PathBuf {
-    let built = || castrum_tests::idle::built("castrum");
+    let built = || castrum_tests::footprint::built("castrum");
     let path = std::env::var_os("CASTRUM_BIN").map_or_else(built, PathBuf::from);
     assert!(
         path.is_file(),
@@ -217,7 +217,7 @@ fn castrum(dir: &Path, config: &Path) -> Command {
 
 fn cluster_id(dir: &Path) -> Option<ClusterId> {
     let text = fs::read_to_string(dir.join("castrum.lock")).ok()?;
-    Some(castrum_planner::lock::Lock::from_text(&text).expect("a lock file of ours").cluster)
+    Some(castrum_planner::lock::Lock::from_text(&text).expect("a lock file of ours").pins.cluster_id)
 }
 
 fn leftovers(id: &ClusterId) -> Vec<String> {
@@ -246,7 +246,7 @@ fn sweep(dir: &Path) -> Vec<String> {
         });
         left = leftovers(&id);
     }
-    left.extend(ground::raze(dir));
+    left.extend(existing_hosts::raze(dir));
     if left.is_empty() {
         fs::remove_dir_all(dir).expect("the project folder is removed");
     }

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use castrum_engine::client::{ClientTls, Direct, MasterClient};
+use castrum_engine::keyring::trust::Trust;
 use castrum_engine::keyring::{KeyringFile, Unlock};
-use castrum_engine::link::{ClientTls, Direct, MasterClient};
-use castrum_engine::trust::Trust;
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::status::{NodeStatus, Phase};

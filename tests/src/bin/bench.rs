@@ -11,12 +11,15 @@ use std::process::Command;
 use std::sync::Arc;
 
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_planner::forecast::foresee;
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Progress, foresee, plan};
+use castrum_planner::plan::Progress;
+use castrum_planner::planner::plan;
 use castrum_provider_sim::{Component, Latencies, Settings};
 use castrum_tests::cluster::Cluster;
-use castrum_tests::rig::{Rig, on_sim};
-use castrum_tests::{camp, clouds, idle, makespan};
+use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::state::DesiredFixture as _;
+use castrum_tests::{clouds, footprint, makespan, stack};
 
 type Error = Box<dyn std::error::Error>;
 
@@ -62,11 +65,16 @@ fn report() -> Result<bool, Error> {
         let what = format!("  API calls: {} / {} needed", of("calls"), of("needed"));
         table.say(&what, of("calls") / of("needed"), "", 1.05);
     }
-    let agent = idle::agent(&idle::built("castrum-agent"))?;
+    let agent = footprint::agent(&footprint::built("castrum-agent"))?;
     table.say("the agent's file", agent.file, "MiB", 6.0);
     table.say("  its resident memory with nothing to do", agent.resident, "MiB", 8.0);
     table.say("  its threads", agent.threads, "", 2.0);
-    table.say("plan of 3 nodes, process and all", idle::cold_plan(&idle::built("castrum"))?, "ms", 30.0);
+    table.say(
+        "plan of 3 nodes, process and all",
+        footprint::cold_plan(&footprint::built("castrum"))?,
+        "ms",
+        30.0,
+    );
     Ok(table.met)
 }
 
@@ -142,7 +150,7 @@ fn run_case(name: &str, nodes: u32, world: Option<&String>) -> Result<(), Error>
 
 /// Five masters, and 49 groups of agents.
 fn cluster(nodes: u32) -> Cluster {
-    let mut cluster = Cluster::new(camp::stack()).group("masters", Role::Master, 5.min(nodes));
+    let mut cluster = Cluster::new(stack::stack()).group("masters", Role::Master, 5.min(nodes));
     let rest = nodes.saturating_sub(5);
     for group in 0..49 {
         let count = rest / 49 + u32::from(group < rest % 49);
@@ -174,7 +182,7 @@ fn foreseeing(nodes: u32, path: &Path) -> Result<Measured, Error> {
     let measured = [("cpu", cpu()? - before), ("rss", peak_mib()?)];
     assert_eq!(foreseen.forecast.progress, Progress::Converged);
     let file = BufWriter::new(File::create(path)?);
-    serde_json::to_writer(file, &(&foreseen.desired.founders, &foreseen.observed))?;
+    serde_json::to_writer(file, &(foreseen.desired.state.bootstrap_nodes(), &foreseen.observed))?;
     Ok(named(measured))
 }
 
@@ -182,7 +190,7 @@ fn foreseeing(nodes: u32, path: &Path) -> Result<Measured, Error> {
 fn planning_settled(nodes: u32, path: &Path) -> Result<Measured, Error> {
     let (founders, mut observed): (BTreeMap<ComponentName, NodeName>, Observed) =
         serde_json::from_reader(BufReader::new(File::open(path)?))?;
-    let desired = cluster(nodes).desired().with_founders(founders);
+    let desired = cluster(nodes).desired().with_bootstrap_nodes(&founders);
     let loaded = peak_mib()?;
     let before = cpu()?;
     let settled = plan(&desired, &observed, now())?;

@@ -9,22 +9,23 @@ use std::sync::Arc;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_engine::cancel::{Cancel, Canceller};
-use castrum_engine::engine::{Engine, Outcome, ProjectPort, Sites};
 use castrum_engine::events::Events;
+use castrum_engine::reconcile::{Engine, Outcome, ProjectPort, Sites};
 use castrum_model::names::{ClusterId, Role};
 use castrum_model::resource::{Disk, Size};
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::lock::Lock;
-use castrum_planner::plan::{Progress, plan};
+use castrum_planner::plan::Progress;
+use castrum_planner::planner::plan;
 use castrum_provider::{Deadlines, Executable, Failure, Hello, ProcessProvider, Provider};
 use castrum_provider_sim::World;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::peer::{Peer, REGION, target};
-use super::twin::{Pairs, Twin};
+use super::emulator::{Peer, REGION, target};
+use super::simulated_nodes::{Pairs, Twin};
 use crate::cluster::{Cluster, site};
-use crate::rig::{Heard, MemoryProject};
+use crate::harness::{Heard, MemoryProject};
 
 /// The public key that machines let in.
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ8n1Xc6xAwyKfXhL4T4zMyWbqTqnYCyRrVqYkC8sRJb somebody";
@@ -145,13 +146,16 @@ impl Camp {
         let folder = tempfile::tempdir().expect("a folder");
         let program = wrapped(&peer, folder.path(), &[]);
         let site_settings = &cluster.blueprint.sites[&site()].settings;
-        let cloud =
-            provider(&program, &cluster.lock.cluster, site_settings).await.expect("the provider starts");
+        let cloud = provider(&program, &cluster.lock.pins.cluster_id, site_settings)
+            .await
+            .expect("the provider starts");
         let cloud = Arc::new(cloud);
-        let world = World::new(cluster.lock.cluster.clone());
+        let world = World::new(cluster.lock.pins.cluster_id.clone());
         let twin = Arc::new(Twin::new(Arc::clone(&cloud), &world));
         let sites = Sites(BTreeMap::from([(site(), Arc::clone(&twin) as Arc<dyn Provider>)]));
-        castrum_engine::pin::pin_images(&sites, &mut cluster.lock).await.expect("the account has images");
+        castrum_engine::pin::pin_images(&sites, &mut cluster.lock.pins)
+            .await
+            .expect("the account has images");
         let project = Arc::new(MemoryProject::new(cluster.lock.clone()));
         Self { peer, cluster, world, project, cloud, twin, program, _folder: folder }
     }
@@ -160,7 +164,7 @@ impl Camp {
     pub async fn restart(&mut self) {
         self.cloud.kill_process().await;
         let settings = &self.cluster.blueprint.sites[&site()].settings;
-        let cloud = provider(&self.program, &self.cluster.lock.cluster, settings).await;
+        let cloud = provider(&self.program, &self.cluster.lock.pins.cluster_id, settings).await;
         self.cloud = Arc::new(cloud.expect("the provider starts"));
         self.twin = Arc::new(self.twin.with(Arc::clone(&self.cloud)));
     }
@@ -199,7 +203,7 @@ impl Camp {
         let desired = self.desired();
         let observed = engine.observe(&desired).await;
         let plan = plan(&desired, &observed, self.world.now()).expect("rendered");
-        plan.steps.into_iter().map(|step| (step.id, step.reason)).collect()
+        plan.steps.into_iter().map(|step| (step.id.to_string(), step.reason.to_string())).collect()
     }
 
     /// A fresh engine, as a new process has it.

@@ -1,6 +1,6 @@
 //! What is somebody else's in the account, and must be there afterwards as it was before.
 
-use super::peer::Peer;
+use super::emulator::Peer;
 
 /// What stands in the first element of this name.
 fn text(answer: &str, element: &str) -> String {

@@ -7,7 +7,7 @@ use super::Check;
 use crate::blueprint::Group;
 use crate::document::Code;
 use crate::document::path::{Step, steps};
-use crate::document::written::{Given, Written, WrittenGroup};
+use crate::document::raw::{Given, Written, WrittenGroup};
 
 /// How long a node's name may be.
 const NODE_NAME: usize = 40;

@@ -8,7 +8,7 @@ use castrum_model::resource::ExistingMachine;
 use super::Check;
 use crate::document::Code;
 use crate::document::path::{Step, steps};
-use crate::document::written::{Given, WrittenGroup};
+use crate::document::raw::{Given, WrittenGroup};
 
 /// The provider that makes no machines.
 pub(super) const PROVIDER: &str = "ssh";

@@ -4,7 +4,7 @@ use super::Check;
 use crate::blueprint::Store;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::written::Given;
+use crate::document::raw::Given;
 
 /// A shorter lease would be lost to any pause, and asked for all the time.
 const LEAST_LEASE: u32 = 3;

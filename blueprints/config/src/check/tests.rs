@@ -107,7 +107,7 @@ fn findings_come_in_the_order_of_the_file() {
 fn very_many_findings_are_counted() {
     let keys = (0..500).map(|at| format!("  key{at}: 1")).collect::<Vec<_>>().join("\n");
     let findings =
-        check(&read("test.yaml", format!("limits:\n{keys}").as_bytes())).expect_err("a bad blueprint");
+        check(&read("test.yaml", format!("timeouts:\n{keys}").as_bytes())).expect_err("a bad blueprint");
     assert_eq!(findings.list.len(), 100);
     assert!(findings.left_out >= 400);
     assert!(findings.render().contains("more findings"));

@@ -1,12 +1,13 @@
 //! Fields that are well-formed but that the provider or the role cannot apply.
 
 use castrum_model::names::Role;
+use castrum_model::resource::INSTANCE_TYPE;
 use serde_json::Value;
 
 use super::Check;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::written::{Given, WrittenGroup};
+use crate::document::raw::{Given, WrittenGroup};
 
 /// Provider, group field, and the reason why the provider cannot apply the field.
 const UNSUPPORTED: [(&str, &str, &str); 5] = [
@@ -45,7 +46,7 @@ impl Check<'_> {
             (Given::Yes(name), sites) => sites.iter().find(|site| site.name == *name),
             _ => None,
         };
-        let overrides = match site.and_then(|site| site.settings.get("instanceType")) {
+        let overrides = match site.and_then(|site| site.settings.get(INSTANCE_TYPE)) {
             Some(Value::Object(by_role)) => {
                 group.role.is_some_and(|role| by_role.contains_key(role.as_str()))
             }
@@ -55,7 +56,7 @@ impl Check<'_> {
             let path = steps!["groups", group.name.as_str(), "size", field];
             if overrides && self.document.contains(path) {
                 let message = format!("`size.{field}` has no effect, because the site sets `instanceType`");
-                self.advise(path, message, "remove one of them; changing either replaces the machines");
+                self.advise(path, message, "remove one of them");
             }
         }
     }

@@ -1,16 +1,19 @@
 //! What a field of a blueprint is for, said on the command line.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use castrum_model::diagnostic::{did_you_mean, quote};
 use serde::Serialize;
 
-use super::fields::BLUEPRINT;
-use super::shape::{Field, Need, Record, Shape};
-use super::suggest::belongs_elsewhere;
+use super::fields::renamed;
+use super::fields::{BLUEPRINT, belongs_elsewhere};
+use super::types::{Field, Need, Record, Shape};
+use crate::stack::{Setting, Stack};
+use crate::stacks;
 
 /// A field, explained; or the whole blueprint, if the path is empty.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Explanation {
     /// The field's path, as in `groups.NAME.count`.
     pub path: String,
@@ -33,6 +36,9 @@ pub struct Explanation {
     pub allowed: Option<String>,
     /// The fields in it, from the top down.
     pub fields: Vec<Inner>,
+    /// For `stack.settings`: the settings of the default stack, by `COMPONENT.SETTING`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, Setting>,
 }
 
 /// A field inside the one that is explained.
@@ -93,9 +99,9 @@ impl Position {
         if self.in_map && !(is_last && near.is_some()) {
             return Ok(Self { in_map: false, ..self });
         }
-        Err(near.or_else(|| belongs_elsewhere(step)).unwrap_or_else(|| {
+        Err(renamed(step).or(near).or_else(|| belongs_elsewhere(step)).unwrap_or_else(|| {
             let keys: Vec<&str> = record.fields.iter().map(|field| field.key).collect();
-            format!("{} has {}", record.title, super::shape::listed(&keys))
+            format!("{} has {}", record.title, super::types::listed(&keys))
         }))
     }
 
@@ -127,9 +133,11 @@ impl Position {
                 example: "castrum init".to_owned(),
                 allowed: None,
                 fields,
+                settings: BTreeMap::new(),
             };
         };
         Explanation {
+            settings: if self.path == "stack.settings" { default_stack_settings() } else { BTreeMap::new() },
             path: self.path,
             kind: field.shape.kind(),
             required: field.need == Need::Required,
@@ -141,6 +149,15 @@ impl Position {
             fields,
         }
     }
+}
+
+fn default_stack_settings() -> BTreeMap<String, Setting> {
+    let files = stacks::files(stacks::NAMES[0]).unwrap_or_default();
+    let components = Stack::read(&files).expect("the built-in stacks are valid").components;
+    let settings = components.iter().flat_map(|(name, component)| {
+        component.settings.iter().map(move |(key, setting)| (format!("{name}.{key}"), setting.clone()))
+    });
+    settings.collect()
 }
 
 fn inner_fields(prefix: &str, record: &'static Record, out: &mut Vec<Inner>) {
@@ -184,6 +201,13 @@ impl Explanation {
         }
         if !self.fields.is_empty() {
             self.render_fields(&mut out);
+        }
+        if !self.settings.is_empty() {
+            let _ = writeln!(out, "\nsettings of the stack `{}`:", stacks::NAMES[0]);
+        }
+        for (name, setting) in &self.settings {
+            let _ = writeln!(out, "  {name}: {}, default {}", setting.type_name(), setting.default);
+            let _ = writeln!(out, "      {}", wrapped(setting.description.trim(), 6));
         }
         out
     }

@@ -1,7 +1,7 @@
 //! The one description of a blueprint's fields. Reading, the schema, `explain` and `fmt` all follow this table.
 
-use super::shape::{Field, Map, Need, Record, Shape};
-use super::words::Word;
+use super::formats::Word;
+use super::types::{Field, Map, Need, Record, Shape};
 
 /// The format that this version reads.
 pub const API_VERSION: &str = "castrum/v1";
@@ -54,7 +54,7 @@ pub(crate) static BLUEPRINT: Record = Record {
                     root, once what all of these carry is healthy on it. It ends with 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), \
                     and says in its last line what it saw; anything else, and no end in time, is unknown. Only ok counts as \
                     healthy, so a run waits for it. While it is not ok on a master, no other master is changed; an agent \
-                    on which it is not counts among `limits.agentsAtOnce`.",
+                    on which it is not counts among `rollout.maxUnavailable`.",
             example: "{ scratch: { description: There is room for scratch files., run: checks/scratch.sh } }",
         },
         Field {
@@ -65,10 +65,17 @@ pub(crate) static BLUEPRINT: Record = Record {
             example: "{ ignore: [cpus] }",
         },
         Field {
-            key: "limits",
-            shape: Shape::Record(&LIMITS),
-            need: Need::Optional("every limit has its default"),
-            about: "How much may be disturbed or waited for.",
+            key: "rollout",
+            shape: Shape::Record(&ROLLOUT),
+            need: Need::Optional("every field has its default"),
+            about: "How fast changes roll out to the nodes.",
+            example: "{ maxUnavailable: 5 }",
+        },
+        Field {
+            key: "timeouts",
+            shape: Shape::Record(&TIMEOUTS),
+            need: Need::Optional("every timeout has its default"),
+            about: "How long Castrum waits before it marks a node as failed.",
             example: "{ boot: 5m }",
         },
         Field {
@@ -83,7 +90,7 @@ pub(crate) static BLUEPRINT: Record = Record {
             shape: Shape::Record(&STATE),
             need: Need::Optional("the folder `.castrum/` beside the blueprint"),
             about: "Where keyring, journal and the lock of running commands lie: an object store that a team shares.",
-            example: "{ place: \"s3://our-clusters/demo\" }",
+            example: "{ url: \"s3://our-clusters/demo\" }",
         },
     ],
 };
@@ -390,67 +397,63 @@ static PREFLIGHT: Record = Record {
     }],
 };
 
-static LIMITS: Record = Record {
-    title: "the limits",
+static ROLLOUT: Record = Record {
+    title: "the rollout",
+    fields: &[
+        Field {
+            key: "maxUnavailable",
+            shape: Shape::Integer(1, 10_000),
+            need: Need::Default("10"),
+            about: "How many agents may be updated at the same time. Masters are always updated one at a time.",
+            example: "10",
+        },
+        Field {
+            key: "minAvailable",
+            shape: Shape::Integer(1, 10_000),
+            need: Need::Optional("all public agents but one"),
+            about: "How many public agents must keep serving during a rollout.",
+            example: "2",
+        },
+        Field {
+            key: "minReady",
+            shape: Shape::Text(Word::Duration),
+            need: Need::Default("10s"),
+            about: "How long the first updated agent of a group must stay healthy before the other agents are updated.",
+            example: "1m",
+        },
+    ],
+};
+
+static TIMEOUTS: Record = Record {
+    title: "the timeouts",
     fields: &[
         Field {
             key: "boot",
             shape: Shape::Text(Word::Duration),
             need: Need::Default("5m"),
-            about: "How long a machine may take from being made until its agent is heard; past it the node is set aside as \
-                    debt.",
+            about: "How long a new machine may take until its node agent reports.",
             example: "5m",
         },
         Field {
-            key: "settle",
+            key: "ready",
             shape: Shape::Text(Word::Duration),
             need: Need::Default("3m"),
-            about: "How long a component may take from being started until its checks are ok; past it the node is set aside \
-                    as debt.",
+            about: "How long a started component may take until its checks pass.",
             example: "3m",
         },
         Field {
-            key: "silence",
+            key: "heartbeat",
             shape: Shape::Text(Word::Duration),
             need: Need::Default("30s"),
-            about: "How long after an agent's last word its node counts as silent.",
+            about: "How long after its last heartbeat a node counts as unreachable.",
             example: "30s",
         },
         Field {
             key: "drain",
             shape: Shape::Text(Word::Duration),
             need: Need::Default("5m"),
-            about: "How long the workload of a drained node may take to end, also before what it runs in is restarted; 0s: nothing is sent away.",
+            about: "How long Castrum waits for workloads to leave a node that it drains. With `0s`, it restarts components without draining.",
             example: "5m",
-        },
-        Field {
-            key: "agentsAtOnce",
-            shape: Shape::Integer(1, 10_000),
-            need: Need::Default("10"),
-            about: "How many agents may be changed at once; masters are always changed one at a time.",
-            example: "10",
-        },
-        Field {
-            key: "canary",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("10s"),
-            about: "How long the first agent of a group that gets a change must have been healthy with it before others of the \
-                    group get it.",
-            example: "1m",
-        },
-        Field {
-            key: "publicMinimum",
-            shape: Shape::Integer(1, 10_000),
-            need: Need::Optional("all public agents but one"),
-            about: "How many public agents must serve while others are changed.",
-            example: "2",
-        },
-        Field {
-            key: "depotSeeds",
-            shape: Shape::Integer(1, 7),
-            need: Need::Default("1"),
-            about: "How many masters the installer itself fills the depot of; all other nodes fetch from those.",
-            example: "1",
         },
     ],
 };
@@ -470,7 +473,7 @@ static STATE: Record = Record {
     title: "the state",
     fields: &[
         Field {
-            key: "place",
+            key: "url",
             shape: Shape::Text(Word::StatePlace),
             need: Need::Required,
             about: "The bucket or container, and a prefix in it that is this cluster's alone. Credentials are never written \
@@ -517,4 +520,35 @@ pub(crate) fn all() -> Vec<(String, &'static Field)> {
     let mut out = Vec::new();
     below("", &BLUEPRINT, &mut out);
     out
+}
+
+/// A hint that names the replacement of a key from an earlier version of Castrum.
+pub(crate) fn renamed(key: &str) -> Option<String> {
+    let replacement = match key {
+        "limits" => {
+            let hint = "`limits` was split: use `timeouts.boot`, `timeouts.ready` (was `settle`), `timeouts.heartbeat` \
+                        (was `silence`), `timeouts.drain`, `rollout.maxUnavailable` (was `agentsAtOnce`), \
+                        `rollout.minAvailable` (was `publicMinimum`) and `rollout.minReady` (was `canary`)";
+            return Some(hint.to_owned());
+        }
+        "depotSeeds" => return Some("`depotSeeds` no longer exists; remove it".to_owned()),
+        "settle" => "timeouts.ready",
+        "silence" => "timeouts.heartbeat",
+        "agentsAtOnce" => "rollout.maxUnavailable",
+        "publicMinimum" => "rollout.minAvailable",
+        "canary" => "rollout.minReady",
+        "place" => "state.url",
+        _ => return None,
+    };
+    Some(format!("`{key}` was renamed to `{replacement}`"))
+}
+
+/// A hint that says where the key `written` would have a meaning.
+pub(crate) fn belongs_elsewhere(written: &str) -> Option<String> {
+    let places: Vec<String> = all()
+        .into_iter()
+        .filter(|(_, field)| field.key == written)
+        .filter_map(|(path, _)| path.rsplit_once('.').map(|(parent, _)| format!("`{parent}`")))
+        .collect();
+    (!places.is_empty()).then(|| format!("`{written}` belongs in {}", places.join(" or ")))
 }

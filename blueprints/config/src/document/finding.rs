@@ -1,7 +1,8 @@
-//! What is wrong with a blueprint, said with its place: all of it at once, for people and for programs.
+//! Blueprint diagnostics: collects errors and warnings with their positions, and renders them as text or JSON.
 
 use std::fmt::{self, Write as _};
 
+use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 use castrum_model::diagnostic::Severity;
 use serde::Serialize;
 
@@ -102,7 +103,7 @@ impl Findings {
     pub fn render(&self) -> String {
         let mut out = String::new();
         for finding in &self.list {
-            finding.render_to(&mut out, &self.file);
+            let _ = writeln!(out, "{}\n", finding.render(&self.file));
         }
         if self.left_out > 0 {
             let _ = writeln!(out, "... and {} more findings", self.left_out);
@@ -146,17 +147,17 @@ impl fmt::Display for Findings {
 impl std::error::Error for Findings {}
 
 impl Finding {
-    fn render_to(&self, out: &mut String, file: &str) {
-        let (line, column, severity) = (self.line, self.column, self.severity.as_str());
-        let _ = writeln!(out, "{file}:{line}:{column}: {severity}: {}", self.message);
-        if !self.source.is_empty() {
-            let margin = line.to_string().len().max(4);
-            let _ = writeln!(out, "{line:>margin$} | {}", self.source);
-            let _ = writeln!(out, "{:>margin$} | {}{}", "", " ".repeat(self.caret), "^".repeat(self.width));
-        }
-        if let Some(hint) = &self.hint {
-            let _ = writeln!(out, "     hint: {hint}");
-        }
+    fn render(&self, file: &str) -> String {
+        // The position goes into the title, where editors find it. The library would compute the column from the
+        // excerpt, which is wrong for a shortened or redacted line.
+        let prefix = format!("{file}:{}:{}: {}", self.line, self.column, self.severity.as_str());
+        let offset = |chars| self.source.char_indices().nth(chars).map_or(self.source.len(), |(at, _)| at);
+        let span = AnnotationKind::Primary.span(offset(self.caret)..offset(self.caret + self.width));
+        let snippet = Snippet::source(&self.source).line_start(self.line).annotation(span);
+        let group = Group::with_title(Level::ERROR.with_name(prefix).primary_title(&self.message))
+            .elements((!self.source.is_empty()).then_some(snippet))
+            .elements(self.hint.iter().map(|hint| Level::HELP.with_name("hint").message(hint)));
+        Renderer::plain().render(&[group])
     }
 }
 

@@ -4,8 +4,8 @@
 //! The result is read again before anybody gets it: unless it means the same and holds the same comments, nothing is
 //! formatted at all.
 
+mod comments;
 mod emit;
-mod notes;
 
 use super::finding::{Code, Findings, Remark};
 use super::source::Span;
@@ -16,9 +16,9 @@ pub fn format(document: &Document) -> Result<String, Findings> {
     let Some(root) = document.root.as_ref().filter(|_| document.intact) else {
         return Err(document.findings());
     };
-    let comments = notes::comments(&document.source);
-    let text = (comments.len() <= notes::COMMENTS).then(|| {
-        let outline = notes::outline(&document.source, root, &comments);
+    let comments = comments::comments(&document.source);
+    let text = (comments.len() <= comments::COMMENTS).then(|| {
+        let outline = comments::outline(&document.source, root, &comments);
         emit::emit(&document.source, &outline)
     });
     if let Some(text) = text.filter(|text| keeps(document, &comments, text)) {
@@ -34,15 +34,15 @@ pub fn format(document: &Document) -> Result<String, Findings> {
 }
 
 /// Whether `text` means what the document means and holds its comments.
-fn keeps(document: &Document, comments: &[notes::Comment], text: &str) -> bool {
+fn keeps(document: &Document, comments: &[comments::Comment], text: &str) -> bool {
     let again = read(document.file(), text.as_bytes());
-    let sorted = |comments: &[notes::Comment]| {
+    let sorted = |comments: &[comments::Comment]| {
         let mut texts: Vec<String> = comments.iter().map(|comment| comment.text.clone()).collect();
         texts.sort();
         texts
     };
     let same_data = again.intact && again.data() == document.data();
-    same_data && sorted(&notes::comments(&again.source)) == sorted(comments)
+    same_data && sorted(&comments::comments(&again.source)) == sorted(comments)
 }
 
 #[cfg(test)]

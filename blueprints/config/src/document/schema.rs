@@ -5,9 +5,9 @@
 use serde_json::{Map as Object, Value, json};
 
 use super::fields::BLUEPRINT;
-use super::shape::{Field, Need, Record, Shape};
 use super::source::Source;
-use super::{Found, tree, written};
+use super::types::{Field, Need, Record, Shape};
+use super::{Found, raw, tree};
 
 /// The schema as it is committed: JSON with a line break at its end.
 pub fn text() -> String {
@@ -74,5 +74,5 @@ fn shape(of: &Shape) -> Value {
 /// A value of the table as plain data.
 fn data(yaml: &str) -> Value {
     let root = tree::build(&Source::new("", yaml), &mut Found::default());
-    root.as_ref().and_then(written::value).unwrap_or_default()
+    root.as_ref().and_then(raw::value).unwrap_or_default()
 }

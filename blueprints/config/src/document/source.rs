@@ -1,4 +1,4 @@
-//! The text that a blueprint was read from, and what people see of it around a finding.
+//! The source text of a blueprint: maps offsets to lines and columns, and cuts redacted excerpts for diagnostics.
 
 use castrum_model::diagnostic::{names_a_user, shown};
 

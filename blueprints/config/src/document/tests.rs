@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::explain::explain;
 use super::fields::{self, BLUEPRINT};
-use super::shape::{Field, Need, Record, Shape};
-use super::words::Word;
+use super::formats::Word;
+use super::types::{Field, Need, Record, Shape};
 use super::*;
 use crate::check::check;
 
@@ -161,7 +161,7 @@ groups:
   workers: { role: agent, site: here, disks: [{ size: 1GiB, mount: /a }] }
   old: { role: agent, site: rack, machines: [{ address: h }] }
 checks: { c: { description: It holds., run: c.sh } }
-state: { place: \"s3://b/p\" }
+state: { url: \"s3://b/p\" }
 ";
     let blueprint = |text: &str| check(&read("test", text.as_bytes())).expect("a blueprint").blueprint;
     let workers = "role: agent, site: here";
@@ -196,16 +196,15 @@ state: { place: \"s3://b/p\" }
         ("checks.NAME.every", "c.sh", "c.sh, every: 7s"),
         ("checks.NAME.timeout", "c.sh", "c.sh, timeout: 7s"),
         ("preflight.ignore", "groups:", "preflight: { ignore: [cpus] }\ngroups:"),
-        ("limits.boot", "groups:", "limits: { boot: 1s }\ngroups:"),
-        ("limits.settle", "groups:", "limits: { settle: 1s }\ngroups:"),
-        ("limits.silence", "groups:", "limits: { silence: 1s }\ngroups:"),
-        ("limits.drain", "groups:", "limits: { drain: 1s }\ngroups:"),
-        ("limits.agentsAtOnce", "groups:", "limits: { agentsAtOnce: 1 }\ngroups:"),
-        ("limits.canary", "groups:", "limits: { canary: 1m }\ngroups:"),
-        ("limits.publicMinimum", "groups:", "limits: { publicMinimum: 1 }\ngroups:"),
-        ("limits.depotSeeds", "groups:", "limits: { depotSeeds: 2 }\ngroups:"),
+        ("rollout.maxUnavailable", "groups:", "rollout: { maxUnavailable: 1 }\ngroups:"),
+        ("rollout.minAvailable", "groups:", "rollout: { minAvailable: 1 }\ngroups:"),
+        ("rollout.minReady", "groups:", "rollout: { minReady: 1m }\ngroups:"),
+        ("timeouts.boot", "groups:", "timeouts: { boot: 1s }\ngroups:"),
+        ("timeouts.ready", "groups:", "timeouts: { ready: 1s }\ngroups:"),
+        ("timeouts.heartbeat", "groups:", "timeouts: { heartbeat: 1s }\ngroups:"),
+        ("timeouts.drain", "groups:", "timeouts: { drain: 1s }\ngroups:"),
         ("access.authorizedKeys", "groups:", "access: { authorizedKeys: [ssh-rsa AAAA] }\ngroups:"),
-        ("state.place", "s3://b/p", "s3://b/q"),
+        ("state.url", "s3://b/p", "s3://b/q"),
         ("state.endpoint", "b/p\"", "b/p\", endpoint: \"https://h\""),
         ("state.region", "b/p\"", "b/p\", region: north"),
         ("state.lease", "b/p\"", "b/p\", lease: 9s"),
@@ -284,4 +283,18 @@ proptest! {
         let looser = matches!(word, Word::Duration | Word::Port | Word::Address);
         prop_assert!(by_reader || !by_schema || looser, "{word:?} {text:?}: the schema takes what is wrong");
     }
+}
+
+#[test]
+fn a_misplaced_key_gets_a_hint() {
+    let hint = super::fields::belongs_elsewhere;
+    assert_eq!(hint("cpus").as_deref(), Some("`cpus` belongs in `groups.NAME.size`"));
+    assert_eq!(hint("nothing"), None);
+}
+
+#[test]
+fn explain_lists_the_settings_of_the_default_stack() {
+    let text = explain("stack.settings").expect("a field").render();
+    assert!(text.contains("  prometheus.retention: duration, default "), "{text}");
+    assert!(explain("stack").expect("a field").settings.is_empty());
 }

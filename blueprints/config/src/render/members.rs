@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use castrum_model::charter::{Charter, Charters, MemberChange, Since};
 use castrum_model::manifest::MemberOrder;
+use castrum_model::membership::{Charter, Charters, MemberChange, Since};
 use castrum_model::names::ComponentName;
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ impl ClusterContext<'_> {
         let Some(charter) = charter.filter(|charter| !charter.seats.is_empty()) else {
             return (Cow::Borrowed(&self.masters), false);
         };
-        let seat = |(name, seat): (&_, &castrum_model::charter::Seat)| json!({ "name": name, "address": seat.address });
+        let seat = |(name, seat): (&_, &castrum_model::membership::Seat)| json!({ "name": name, "address": seat.address });
         let existing = charter.seats.get(node.name).is_some_and(|seat| seat.since == Since::Admission);
         (Cow::Owned(charter.seats.iter().map(seat).collect()), existing)
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use castrum_model::charter::Charters;
 use castrum_model::manifest::{Blob, ComponentManifest, MemberOrder, RestoreManifest};
+use castrum_model::membership::Charters;
 use castrum_model::names::ComponentName;
 
 use super::{ClusterContext, Fill, NodeContext, RenderError, Rendered, Renderer, Session};
@@ -19,7 +19,8 @@ impl Renderer {
     /// A script of `name` for one node; `None` if the component has none.
     pub fn script(
         &self,
-        (name, kind): (&ComponentName, ScriptKind),
+        name: &ComponentName,
+        kind: ScriptKind,
         node: &NodeContext<'_>,
         cluster: &ClusterContext<'_>,
     ) -> Result<Option<String>, RenderError> {
@@ -49,7 +50,7 @@ impl Session<'_> {
         snapshot: &Blob,
     ) -> Result<Rendered, RenderError> {
         let name = &rendered.manifest.name;
-        let script = self.renderer.script((name, ScriptKind::Restore), node, self.cluster)?;
+        let script = self.renderer.script(name, ScriptKind::Restore, node, self.cluster)?;
         let Some(script) = script else { return Ok(rendered.clone()) };
         let restore = RestoreManifest { id: id.to_owned(), snapshot: snapshot.clone(), script };
         let manifest = ComponentManifest { restore: Some(restore), ..(*rendered.manifest).clone() }.sealed();

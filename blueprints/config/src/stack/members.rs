@@ -3,7 +3,7 @@
 //! Each is run by `sh -eu` as root with the name and the address of the node that it is about. It looks before it acts, since it
 //! may be run again: by the same member after a crash, or by another one in its stead.
 
-use castrum_model::charter::MemberChange;
+use castrum_model::membership::MemberChange;
 use castrum_model::names::Role;
 use serde::{Deserialize, Serialize};
 

@@ -52,6 +52,18 @@ pub enum SettingType {
 }
 
 impl Setting {
+    /// The declared type, or else the JSON type of the default.
+    pub(crate) fn type_name(&self) -> String {
+        match (serde_json::json!(self.kind), &self.default) {
+            (Value::String(name), _) => name,
+            (_, Value::Bool(_)) => "boolean".to_owned(),
+            (_, Value::Number(_)) => "number".to_owned(),
+            (_, Value::Array(_)) => "list".to_owned(),
+            (_, Value::Object(_)) => "map".to_owned(),
+            _ => "string".to_owned(),
+        }
+    }
+
     /// Errors in the declaration of the setting `name` in `stack.yaml`.
     pub(crate) fn declaration_errors(&self, name: &str) -> Vec<String> {
         let mut errors = Vec::new();

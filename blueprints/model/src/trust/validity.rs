@@ -2,6 +2,7 @@
 //! when another one is due.
 
 use serde::{Deserialize, Serialize};
+use x509_parser::time::ASN1Time;
 
 use crate::names::Timestamp;
 
@@ -32,19 +33,10 @@ pub enum Expiry {
 impl Validity {
     /// Reads it from a certificate in DER (RFC 5280, section 4.1.2.5); `None` if the bytes are no certificate.
     pub fn of_der(der: &[u8]) -> Option<Self> {
-        let (certificate, _) = take(der, SEQUENCE)?;
-        let (mut body, _) = take(certificate, SEQUENCE)?;
-        if let Some((_, rest)) = take(body, VERSION) {
-            body = rest;
-        }
-        // The serial number, the algorithm, and who issued it.
-        for tag in [INTEGER, SEQUENCE, SEQUENCE] {
-            (_, body) = take(body, tag)?;
-        }
-        let (times, _) = take(body, SEQUENCE)?;
-        let (from, times) = time(times)?;
-        let (until, _) = time(times)?;
-        Some(Self { from, until })
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        let millis = |time: ASN1Time| Some(Timestamp(u64::try_from(time.timestamp()).ok()? * 1000));
+        let validity = certificate.validity();
+        Some(Self { from: millis(validity.not_before)?, until: millis(validity.not_after)? })
     }
 
     /// Whether it has to be seen to.
@@ -57,59 +49,16 @@ impl Validity {
     }
 }
 
-const INTEGER: u8 = 0x02;
-const SEQUENCE: u8 = 0x30;
-const VERSION: u8 = 0xa0;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-
-/// The content of the value at the beginning of `der`, if it has this tag, and what comes after it.
-fn take(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
-    let rest = der.strip_prefix(&[tag])?;
-    let (first, rest) = rest.split_first()?;
-    let (length, rest) = match first {
-        short @ 0..=0x7f => (usize::from(*short), rest),
-        // No certificate has more than 65,535 bytes in a value.
-        0x81 => (usize::from(*rest.first()?), &rest[1..]),
-        0x82 => (usize::from(u16::from_be_bytes([*rest.first()?, *rest.get(1)?])), &rest[2..]),
-        _ => return None,
-    };
-    rest.split_at_checked(length)
-}
-
-fn time(der: &[u8]) -> Option<(Timestamp, &[u8])> {
-    let (text, rest, digits) = match take(der, UTC_TIME) {
-        Some((text, rest)) => (text, rest, 2),
-        None => take(der, GENERALIZED_TIME).map(|(text, rest)| (text, rest, 4))?,
-    };
-    let text = std::str::from_utf8(text).ok()?.strip_suffix('Z')?;
-    let number = |from: usize, to: usize| text.get(from..to)?.parse::<u64>().ok();
-    let year = match (number(0, digits)?, digits) {
-        (year, 4) => year,
-        (year @ 0..50, _) => 2000 + year,
-        (year, _) => 1900 + year,
-    };
-    let part = |index: usize| number(digits + 2 * index, digits + 2 * index + 2);
-    let (month, day) = (part(0)?, part(1)?);
-    let seconds = part(2)? * 3600 + part(3)? * 60 + part(4)?;
-    Some((Timestamp((days(year, month, day)? * 86_400 + seconds) * 1000), rest))
-}
-
-/// Days from the first of January 1970; none before.
-fn days(year: u64, month: u64, day: u64) -> Option<u64> {
-    if !(1970..=9999).contains(&year) || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
-    // Years that begin in March, so that the day that some have more is their last.
-    let (year, month) = if month < 3 { (year - 1, month + 9) } else { (year, month - 3) };
-    let of_year = year * 365 + year / 4 - year / 100 + year / 400;
-    // From the first of March of the year 0 to the first of January 1970.
-    (of_year + (153 * month + 2) / 5 + day - 1).checked_sub(719_468)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const INTEGER: u8 = 0x02;
+    const BIT_STRING: u8 = 0x03;
+    const UTC_TIME: u8 = 0x17;
+    const GENERALIZED_TIME: u8 = 0x18;
+    const SEQUENCE: u8 = 0x30;
+    const VERSION: u8 = 0xa0;
 
     fn value(tag: u8, content: &[u8]) -> Vec<u8> {
         let length = u8::try_from(content.len()).expect("short");
@@ -119,15 +68,18 @@ mod tests {
     }
 
     fn certificate(from: Vec<u8>, until: Vec<u8>) -> Vec<u8> {
-        let name = value(SEQUENCE, &[0; 90]);
+        let ed25519 = value(SEQUENCE, &[6, 3, 43, 101, 112]);
+        let algorithm_and_bits = [ed25519.clone(), value(BIT_STRING, &[0; 33])].concat();
         let parts = [
             value(VERSION, &[2, 1, 2]),
             value(INTEGER, &[1, 2, 3]),
-            value(SEQUENCE, &[6, 1, 1]),
-            name,
+            ed25519,
+            value(SEQUENCE, &[]),
             value(SEQUENCE, &[from, until].concat()),
+            value(SEQUENCE, &[]),
+            value(SEQUENCE, &algorithm_and_bits),
         ];
-        value(SEQUENCE, &value(SEQUENCE, &parts.concat()))
+        value(SEQUENCE, &[value(SEQUENCE, &parts.concat()), algorithm_and_bits].concat())
     }
 
     #[test]

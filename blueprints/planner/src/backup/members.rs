@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::charter::{Charter, Seat};
+use castrum_model::membership::{Charter, Seat};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, Role};
 
 use super::RestoreRefusal;
@@ -31,7 +31,7 @@ pub fn lost_members(
         return Err(RestoreRefusal::Unwritten { node: node.clone() });
     }
     let mut lost = BTreeSet::new();
-    for (component, charter) in &desired.charters {
+    for (component, charter) in desired.state.members() {
         let restored = components.contains(component);
         let gone: BTreeSet<_> = gone(charter, observed).cloned().collect();
         if restored && let Some(node) = charter.seats.keys().find(|node| !is_master(desired, node)) {
@@ -49,11 +49,11 @@ pub fn lost_members(
 /// The restores that have begun and cannot go on: most of those that were to lay them down have lost their machine since.
 pub fn given_up(desired: &Desired, observed: &Observed) -> BTreeSet<ComponentName> {
     let lost = |component: &&ComponentName| {
-        let charter = desired.charters.get(*component).filter(|charter| !charter.seats.is_empty());
+        let charter = desired.state.members().get(*component).filter(|charter| !charter.seats.is_empty());
         charter.is_some_and(|charter| gone(charter, observed).count() * 2 >= charter.seats.len())
     };
     let seen = observed.blind.is_empty();
-    desired.restores.keys().filter(|_| seen).filter(lost).cloned().collect()
+    desired.state.restores().keys().filter(|_| seen).filter(lost).cloned().collect()
 }
 
 fn masters(desired: &Desired) -> impl Iterator<Item = (&NodeName, &DesiredNode)> {
@@ -63,7 +63,8 @@ fn masters(desired: &Desired) -> impl Iterator<Item = (&NodeName, &DesiredNode)>
 /// Whether it is written down who the members are of all that has some: nobody could let others in else.
 fn are_written_down(desired: &Desired) -> bool {
     let names = desired.renderer.chartered();
-    let seated = |name: &&ComponentName| desired.charters.get(*name).is_some_and(|c| !c.seats.is_empty());
+    let seated =
+        |name: &&ComponentName| desired.state.members().get(*name).is_some_and(|c| !c.seats.is_empty());
     !names.is_empty() && names.iter().all(seated)
 }
 

@@ -7,7 +7,9 @@ use castrum_config::render::mentions_in;
 use castrum_config::stack::{Class, Component, PROGRAM, Undo};
 use castrum_model::names::ComponentName;
 
-use super::{Difference, Holding, Makeup};
+use super::{Difference, Holding};
+use crate::lock::Attribute;
+use crate::lock::Makeup;
 
 const CONFIG: &str = "its process reads another file";
 const AGAIN: &str = "its process is told to read the file again";
@@ -33,20 +35,20 @@ pub(super) fn removal(known: &[Makeup]) -> Vec<Difference> {
         (false, None) => (Class::Live, "nothing of it runs".to_owned()),
     };
     let remedy = last.quorum.then(|| "take the component back into the stack".to_owned());
-    vec![Difference { remedy, ..plain("the component is no longer of the stack", class, reason) }]
+    vec![Difference { remedy, ..plain(Attribute::Removed, class, reason) }]
 }
 
-fn plain(what: impl Into<String>, class: Class, reason: impl Into<String>) -> Difference {
-    let (what, reason) = (what.into(), reason.into());
-    Difference { what, from: None, to: None, class, undo: Undo::Reversible, reason, remedy: None }
+fn plain(attribute: Attribute, class: Class, reason: impl Into<String>) -> Difference {
+    let reason = reason.into();
+    Difference { attribute, from: None, to: None, class, undo: Undo::Reversible, reason, remedy: None }
 }
 
 impl Pair<'_> {
     /// The differences to each of `known`; of those with the same subject, the worst.
     pub(super) fn to_all(&self, known: &[Makeup], holding: &Holding) -> Vec<Difference> {
-        let mut worst: BTreeMap<String, Difference> = BTreeMap::new();
+        let mut worst: BTreeMap<Attribute, Difference> = BTreeMap::new();
         for difference in known.iter().flat_map(|before| self.to(before, holding)) {
-            let kept = worst.entry(difference.what.clone()).or_insert_with(|| difference.clone());
+            let kept = worst.entry(difference.attribute.clone()).or_insert_with(|| difference.clone());
             if (difference.class, difference.undo) > (kept.class, kept.undo) {
                 *kept = difference;
             }
@@ -56,7 +58,7 @@ impl Pair<'_> {
             return vec![self.unrecorded()];
         }
         let nodes = (worst.is_empty() && differing > holding.rekeyed).then(|| self.surroundings());
-        let keys = (holding.rekeyed > 0).then(|| plain("certificates and keys", self.of_process(), KEYS));
+        let keys = (holding.rekeyed > 0).then(|| plain(Attribute::Credentials, self.of_process(), KEYS));
         worst.into_values().chain(nodes).chain(keys).collect()
     }
 
@@ -64,7 +66,7 @@ impl Pair<'_> {
         let mut all = self.roles(before);
         let versions = self.versions(before, self.may_go_back(holding));
         if versions.is_empty() && before.bundle != self.wanted.bundle {
-            all.push(plain("files", self.of_process(), "its process reads other files"));
+            all.push(plain(Attribute::Files, self.of_process(), "its process reads other files"));
         }
         all.extend(versions);
         all.extend(self.account(before));
@@ -76,14 +78,14 @@ impl Pair<'_> {
             let keep = || "keep `membership.found` in the stack as it was".to_owned();
             all.push(Difference {
                 remedy: (class == Class::Forbidden).then(keep),
-                ..plain("how it is founded", class, FOUNDED)
+                ..plain(Attribute::Bootstrap, class, FOUNDED)
             });
         }
         if before.watched != self.wanted.watched {
-            all.push(plain("checks and facts", Class::Live, "no process reads them"));
+            all.push(plain(Attribute::Checks, Class::Live, "no process reads them"));
         }
         if before.reload != self.wanted.reload {
-            all.push(plain("what a reload takes up", Class::Live, "no process reads it"));
+            all.push(plain(Attribute::ReloadedFiles, Class::Live, "no process reads it"));
         }
         all
     }
@@ -115,7 +117,7 @@ impl Pair<'_> {
         };
         let (from, to) = (names(&before.roles), names(&self.wanted.roles));
         let remedy = quorum.then(|| format!("leave its roles at {from}"));
-        vec![Difference { from: Some(from), to: Some(to), remedy, ..plain("roles", class, reason) }]
+        vec![Difference { from: Some(from), to: Some(to), remedy, ..plain(Attribute::Roles, class, reason) }]
     }
 
     /// Whether a version may be gone back to however far that is. What a quorum store holds stays as it was until its last member has
@@ -137,7 +139,7 @@ impl Pair<'_> {
             let ends = Difference {
                 from: Some(from.clone()),
                 to: Some(to.clone()),
-                ..plain(format!("version of {package}"), self.of_process(), PROGRAM)
+                ..plain(Attribute::Version(package.clone()), self.of_process(), PROGRAM)
             };
             match rule.filter(|rule| rule.package == *package) {
                 Some(rule) => {
@@ -166,7 +168,12 @@ impl Pair<'_> {
         } else {
             (self.of_process(), "its process runs as somebody else", None)
         };
-        Some(Difference { from: Some(from), to: Some(to), remedy, ..plain("account", class, reason) })
+        Some(Difference {
+            from: Some(from),
+            to: Some(to),
+            remedy,
+            ..plain(Attribute::Account, class, reason)
+        })
     }
 
     fn folders(&self, before: &Makeup) -> Vec<Difference> {
@@ -174,7 +181,7 @@ impl Pair<'_> {
         let gone = before.folders.keys().filter(|path| !wanted.contains_key(*path)).map(|path| Difference {
             remedy: Some(format!("leave the folder `{path}` in the stack")),
             ..plain(
-                format!("folder {path}"),
+                Attribute::Directory(path.clone()),
                 Class::Forbidden,
                 "the data in it would be left behind, and the component would begin with none",
             )
@@ -185,7 +192,7 @@ impl Pair<'_> {
             (from != Some(to) && before.account == self.wanted.account).then(|| Difference {
                 from: from.cloned(),
                 to: Some(to.clone()),
-                ..plain(format!("folder {path}"), Class::Live, reason)
+                ..plain(Attribute::Directory(path.clone()), Class::Live, reason)
             })
         });
         gone.chain(other).collect()
@@ -196,10 +203,10 @@ impl Pair<'_> {
             let from = before.settings.get(setting)?;
             (from != to).then_some((setting, from, to))
         });
-        differing.map(|(setting, from, to)| self.setting(setting, (&word(from), &word(to)), before)).collect()
+        differing.map(|(setting, from, to)| self.setting(setting, &word(from), &word(to), before)).collect()
     }
 
-    fn setting(&self, setting: &str, (from, to): (&str, &str), before: &Makeup) -> Difference {
+    fn setting(&self, setting: &str, from: &str, to: &str, before: &Makeup) -> Difference {
         let (mut class, mut reason) = self.readers(setting, before);
         let rule = self.component.changes.settings.get(setting);
         if let Some(rule) = rule {
@@ -214,7 +221,7 @@ impl Pair<'_> {
             to: Some(to.to_owned()),
             undo: rule.map(|rule| rule.undo).unwrap_or_default(),
             remedy,
-            ..plain(format!("setting {setting}"), class, reason)
+            ..plain(Attribute::Setting(setting.to_owned()), class, reason)
         }
     }
 
@@ -255,11 +262,15 @@ impl Pair<'_> {
         let differing = paths.into_iter().filter(|path| old.get(*path) != new.get(*path));
         let told = |path: &String| {
             let class = self.of_file(path, before);
-            plain(format!("config file {path}"), class, if class == Class::Reload { AGAIN } else { CONFIG })
+            plain(
+                Attribute::ConfigFile(path.clone()),
+                class,
+                if class == Class::Reload { AGAIN } else { CONFIG },
+            )
         };
         let mut all: Vec<Difference> = differing.map(told).collect();
         if before.unit != self.wanted.unit {
-            all.push(plain("unit", Class::Restart, "its process is started in another way"));
+            all.push(plain(Attribute::Unit, Class::Restart, "its process is started in another way"));
         }
         all
     }
@@ -271,7 +282,7 @@ impl Pair<'_> {
             Class::Live => "no process reads it",
             _ => "its files name nodes, and the nodes have changed",
         };
-        plain("nodes of the cluster", class, reason)
+        plain(Attribute::Nodes, class, reason)
     }
 
     /// Whoever applied it wrote nothing down: then only what cannot do harm is taken for harmless.
@@ -279,10 +290,10 @@ impl Pair<'_> {
         let (changes, keeps) = (&self.component.changes, !self.wanted.folders.is_empty());
         let fixed = keeps || self.wanted.founding.is_some() || changes.versions.is_some();
         if !fixed {
-            return plain("what it is made of", self.of_process(), UNRECORDED);
+            return plain(Attribute::Unknown, self.of_process(), UNRECORDED);
         }
         let remedy = "take the lock file back from version control".to_owned();
-        Difference { remedy: Some(remedy), ..plain("what it is made of", Class::Forbidden, UNRECORDED) }
+        Difference { remedy: Some(remedy), ..plain(Attribute::Unknown, Class::Forbidden, UNRECORDED) }
     }
 }
 

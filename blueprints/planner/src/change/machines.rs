@@ -1,49 +1,19 @@
-//! What machines are made as, group by group: pinned when it is applied, since a place cannot change all of that of a machine
-//! that exists. Such machines are replaced.
+//! Compares the desired machines of each group with the applied ones, and marks machines for replacement where the provider
+//! cannot change them in place.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::{Blueprint, Group};
 use castrum_config::stack::{Class, Undo};
-use castrum_model::names::{GroupName, NodeName, ResourceKind, Role, SiteName};
-use castrum_model::resource::{Abilities, MachineSettings, Property, ResourceSpec};
+use castrum_model::names::{GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::resource::{Abilities, INSTANCE_TYPE, Property, ResourceSpec, VolumeSpec};
 use serde::{Deserialize, Serialize};
 
 use super::Difference;
-use crate::desired::{Desired, last_number};
-use crate::lock::Lock;
+use crate::desired::Desired;
+use crate::lock::{
+    Attribute, ClusterState, Lock, MachineMakeup, Machines, NodeLifecycle, StateChange, last_number,
+};
 use crate::observed::Observed;
-
-/// What the machines of a group are made as.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MachineMakeup {
-    /// Where.
-    pub site: SiteName,
-    /// What for; `None`: a Castrum wrote it down that did not note that.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<Role>,
-    /// How many.
-    pub count: u32,
-    /// Processors.
-    pub cpus: u32,
-    /// Memory, in MiB.
-    pub memory_mib: u64,
-    /// Root disk, in GiB.
-    pub disk_gib: u64,
-    /// Where further disks are mounted.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub disks: Vec<String>,
-    /// The zones that they are spread over.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub zones: Vec<String>,
-    /// The site settings that the machines were created with.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub settings: MachineSettings,
-}
-
-/// What the machines of each group are made as. Machines that exist already are not made: only place, role and number count of them.
-pub type Machines = BTreeMap<GroupName, MachineMakeup>;
 
 /// What is otherwise of the machines of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,34 +26,6 @@ pub struct MachineChange {
     pub class: Class,
     /// What is otherwise; the worst first.
     pub differences: Vec<Difference>,
-}
-
-/// What the machines of a blueprint shall be made as, in places of these abilities.
-pub fn machines(blueprint: &Blueprint, abilities: &BTreeMap<SiteName, Abilities>) -> Machines {
-    let makeup = |group: &Group| {
-        // Where there are subnets, who names no zone is spread over all of them.
-        let spread = group.zones.is_empty()
-            && abilities.get(&group.site).is_some_and(|place| place.kinds.contains(&ResourceKind::Subnet));
-        let zones = if spread { blueprint.zones(&group.site) } else { group.zones.clone() };
-        let settings = abilities.get(&group.site).and_then(|site| site.machine_settings.get(&group.role));
-        let made = makeup(group, zones, settings.cloned().unwrap_or_default());
-        if group.machines.is_empty() { made } else { made.lent() }
-    };
-    blueprint.groups.iter().map(|(name, group)| (name.clone(), makeup(group))).collect()
-}
-
-fn makeup(group: &Group, zones: Vec<String>, settings: MachineSettings) -> MachineMakeup {
-    MachineMakeup {
-        site: group.site.clone(),
-        role: Some(group.role),
-        count: group.count,
-        cpus: group.size.cpus,
-        memory_mib: group.size.memory_mib,
-        disk_gib: group.size.disk_gib,
-        disks: group.disks.iter().map(|disk| disk.mount.clone()).collect(),
-        zones,
-        settings,
-    }
 }
 
 /// What is otherwise of machines by now, and who may have to be replaced for it.
@@ -102,14 +44,14 @@ impl Remade {
     pub fn of(lock: &Lock, wanted: Machines, abilities: &BTreeMap<SiteName, Abilities>) -> Self {
         let mut remade = Self { wanted, ..Self::default() };
         for (group, to) in &remade.wanted {
-            let Some(from) = lock.machines.get(group) else { continue };
-            let last = last_number(&lock.sites, group);
+            let Some(from) = lock.state.applied_machines().get(group) else { continue };
+            let last = last_number(&lock.pins.sites, group);
             let numbered =
                 |made: &MachineMakeup| MachineMakeup { count: made.count.max(last), ..made.clone() };
             let (from, to) = (&numbered(from), &numbered(to));
-            let fixed = abilities.get(&to.site).map(|abilities| &abilities.fixed);
-            let is_fixed = |property| fixed.is_some_and(|fixed| fixed.contains(&property));
             let comparison = Comparison { group, from, to };
+            let site = abilities.get(&to.site);
+            let is_fixed = |property| site.is_some_and(|site| comparison.needs_replacement(property, site));
             let mut differences = comparison.differences(&is_fixed);
             differences.sort_by_key(|difference| std::cmp::Reverse(difference.class));
             let Some(class) = differences.iter().map(|difference| difference.class).max() else { continue };
@@ -128,11 +70,12 @@ impl Remade {
     }
 
     /// Takes it in, by what is seen: a machine that is as wanted stays, whatever was written down of its group.
-    pub fn take_in(&self, lock: &mut Lock, desired: &Desired, observed: &Observed) {
-        replace_others(lock, (desired, observed), &self.differing);
-        self.keep_roles(lock, (desired, observed));
+    pub fn take_in(&self, state: &mut ClusterState, desired: &Desired, observed: &Observed) {
+        replace_others(state, desired, observed, &self.differing);
+        self.keep_roles(state, desired, observed);
+        let mut machines = state.applied_machines().clone();
         for (group, to) in &self.wanted {
-            let known = lock.machines.get(group);
+            let known = machines.get(group);
             let hidden = observed.blind.iter().any(|blind| blind.site == to.site);
             // What machines were made as that nobody knows is found out when they are as wanted.
             let unknown = known.is_none() && !are_as_wanted(group, desired, observed);
@@ -140,34 +83,36 @@ impl Remade {
                 continue;
             }
             let count = to.count.max(known.map_or(0, |known| known.count));
-            lock.machines.insert(group.clone(), MachineMakeup { count, ..to.clone() });
+            machines.insert(group.clone(), MachineMakeup { count, ..to.clone() });
         }
-        lock.machines.retain(|group, _| self.wanted.contains_key(group));
+        machines.retain(|group, _| self.wanted.contains_key(group));
+        state.apply(StateChange::SetAppliedMachines(machines));
     }
 
     /// Writes down of whoever is to get another machine for another role, or elsewhere, which role it has until then.
-    fn keep_roles(&self, lock: &mut Lock, (desired, observed): (&Desired, &Observed)) {
+    fn keep_roles(&self, state: &mut ClusterState, desired: &Desired, observed: &Observed) {
         let seen = desired.as_seen(observed);
         let moves = |name: &NodeName| {
             let machine = |of: &Desired| of.nodes.get(name).map(|node| node.machine.clone());
             machine(&seen) != machine(desired)
         };
-        let replacing = &lock.replacing;
-        let goes = |name: &NodeName| replacing.contains(name) || moves(name);
-        lock.former_roles.retain(|name, _| goes(name));
-        for (name, role) in self.former_roles.iter().filter(|(name, _)| goes(name)) {
-            // One that was written down before is that of a machine which is there still.
-            lock.former_roles.entry(name.clone()).or_insert(*role);
+        // A role that is already recorded belongs to a machine that still exists, so it takes precedence.
+        let mut roles = self.former_roles.clone();
+        roles.extend(state.previous_roles().map(|(node, role)| (node.clone(), role)));
+        for (node, role) in roles {
+            let role = (state.is_replaced(&node) || moves(&node)).then_some(role);
+            state.apply(StateChange::SetPreviousRole { node, role });
         }
     }
 
     /// What is told of it once it was taken in: who is as wanted already is not replaced.
-    pub fn changes(&self, lock: &Lock) -> Vec<MachineChange> {
+    pub fn changes(&self, state: &ClusterState) -> Vec<MachineChange> {
         let told = self.changes.iter().filter_map(|change| {
             if change.nodes.is_disjoint(&self.differing) {
                 return Some(change.clone());
             }
-            let nodes: BTreeSet<NodeName> = change.nodes.intersection(&lock.replacing).cloned().collect();
+            let nodes: BTreeSet<NodeName> =
+                change.nodes.iter().filter(|node| state.is_replaced(node)).cloned().collect();
             (!nodes.is_empty()).then(|| MachineChange { nodes, ..change.clone() })
         });
         told.collect()
@@ -177,24 +122,48 @@ impl Remade {
 /// Writes down of each of `nodes` whose machine is there whether that is to be replaced: if it was made otherwise than it shall
 /// be, or somebody named it.
 pub fn replace_others<'n>(
-    lock: &mut Lock,
-    (desired, observed): (&Desired, &Observed),
+    state: &mut ClusterState,
+    desired: &Desired,
+    observed: &Observed,
     nodes: impl IntoIterator<Item = &'n NodeName>,
 ) {
     for name in nodes {
+        let node = name.clone();
         match is_as_wanted(name, desired, observed) {
-            Some(true) if lock.named.contains(name) => {}
-            Some(true) => {
-                if lock.parting.contains(name) {
-                    // It takes no workload any more, until somebody takes that back.
-                    lock.leaving.insert(name.clone(), observed.taken_at);
-                }
-                lock.end_replacement(name);
+            Some(false) => state.apply(StateChange::MarkForReplacement { node, requested: false }),
+            Some(true) if !state.lifecycles().get(name).is_some_and(NodeLifecycle::is_requested) => {
+                state.apply(StateChange::CancelReplacement { node, at: observed.taken_at });
             }
-            Some(false) => drop(lock.replacing.insert(name.clone())),
-            None => {}
+            _ => {}
         }
     }
+}
+
+/// Records that a run is about to decommission the nodes whose machines are no longer declared.
+pub fn begin_decommissions(state: &mut ClusterState, desired: &Desired, observed: &Observed) {
+    let undeclared = machine_paths(observed).filter(|path| !desired.resources.contains_key(*path));
+    for node in undeclared.filter_map(|path| path.name.parse().ok()) {
+        state.apply(StateChange::Decommission { node, at: observed.taken_at });
+    }
+}
+
+/// Forgets the nodes that are neither declared nor have a machine. Does nothing unless every site was observed.
+pub fn forget_deleted_nodes(state: &mut ClusterState, desired: &Desired, observed: &Observed) {
+    if !observed.blind.is_empty() {
+        return;
+    }
+    let exists = |node: &NodeName| {
+        desired.nodes.contains_key(node) || machine_paths(observed).any(|path| path.name == node.as_str())
+    };
+    let recorded = state.cordons().keys().chain(state.lifecycles().keys());
+    let deleted: Vec<NodeName> = recorded.filter(|node| !exists(node)).cloned().collect();
+    for node in deleted {
+        state.apply(StateChange::ForgetNode(node));
+    }
+}
+
+fn machine_paths(observed: &Observed) -> impl Iterator<Item = &ResourcePath> {
+    observed.resources.keys().filter(|path| path.kind == ResourceKind::Machine)
 }
 
 /// Whether a machine that is there was made as it shall be; `None`: it is not there.
@@ -203,6 +172,38 @@ pub fn is_as_wanted(name: &NodeName, desired: &Desired, observed: &Observed) -> 
     let seen = observed.resources.get(machine)?;
     let wanted = desired.resources.get(machine).map(ResourceSpec::digest);
     Some(seen.spec.is_some() && seen.spec == wanted)
+}
+
+/// An existing data volume that is larger than the blueprint now declares.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShrunkVolume {
+    /// The volume.
+    pub path: ResourcePath,
+    /// Its current size.
+    pub from_gib: u64,
+    /// Its declared size.
+    pub to_gib: u64,
+}
+
+/// The first volume that would have to shrink. No plan can do that: a volume outlives a replacement of its machine.
+pub fn shrunk_volume(applied: &Machines, desired: &Desired, observed: &Observed) -> Option<ShrunkVolume> {
+    desired.nodes.values().find_map(|node| {
+        let ResourceSpec::Machine(machine) = desired.resources.get(&node.machine)? else { return None };
+        let sizes = &applied.get(&node.group)?.disk_sizes_gib;
+        machine.attached.volumes.iter().zip(sizes).find_map(|(name, &from_gib)| {
+            let path = ResourcePath {
+                site: node.machine.site.clone(),
+                kind: ResourceKind::Volume,
+                name: name.clone(),
+            };
+            let ResourceSpec::Volume(wanted) = desired.resources.get(&path)? else { return None };
+            // The lock file also records a size that the volume failed to grow to, so compare with the observed digest.
+            let recorded = ResourceSpec::Volume(VolumeSpec { size_gib: from_gib, ..wanted.clone() });
+            let shrinks =
+                wanted.size_gib < from_gib && observed.resources.get(&path)?.spec == Some(recorded.digest());
+            shrinks.then_some(ShrunkVolume { path, from_gib, to_gib: wanted.size_gib })
+        })
+    })
 }
 
 /// Whether every machine of a group that is there was made as it shall be.
@@ -235,6 +236,20 @@ impl Comparison<'_> {
         }
     }
 
+    /// Whether the site's `instanceType` decides `property`, so that its value in the blueprint has no effect.
+    fn is_overridden(&self, property: Property) -> bool {
+        matches!(property, Property::Cpus | Property::Memory) && self.to.settings.contains_key(INSTANCE_TYPE)
+    }
+
+    /// Whether a change of `property` replaces the machines in `site`.
+    fn needs_replacement(&self, property: Property, site: &Abilities) -> bool {
+        // Where a site has block volumes, the root disk is one. A volume can grow but not shrink.
+        let shrinks_volume = property == Property::Disk
+            && site.kinds.contains(&ResourceKind::Volume)
+            && self.to.disk_gib < self.from.disk_gib;
+        shrinks_volume || (site.fixed.contains(&property) && !self.is_overridden(property))
+    }
+
     /// The role that the machines were made with, if they are replaced for another one. Masters are not: they stay what they are.
     fn former_role(&self) -> Option<Role> {
         let (from, to) = (self.from.role?, self.to.role?);
@@ -246,12 +261,11 @@ impl Comparison<'_> {
         let mut all = Vec::new();
         if let Some((former, role)) = self.former_role().zip(to.role) {
             let reason = format!("a machine keeps the role that it has joined with: {REPLACED}");
-            all.push(difference("role", (former.to_string(), role.to_string()), (Class::Recreate, reason)));
+            all.push(difference("role", former.to_string(), role.to_string(), Class::Recreate, reason));
         }
         if from.site != to.site {
             let reason = format!("the machines of {} are in another place: {REPLACED}", self.group);
-            let ends = (from.site.to_string(), to.site.to_string());
-            all.push(difference("site", ends, (Class::Recreate, reason)));
+            all.push(difference("site", from.site.to_string(), to.site.to_string(), Class::Recreate, reason));
             return all;
         }
         let names: BTreeSet<&String> = from.settings.keys().chain(to.settings.keys()).collect();
@@ -259,7 +273,7 @@ impl Comparison<'_> {
             let value =
                 |of: &MachineMakeup| of.settings.get(name).map_or("default", String::as_str).to_owned();
             let reason = format!("this setting only applies when a machine is created: {REPLACED}");
-            all.push(difference(name, (value(from), value(to)), (Class::Recreate, reason)));
+            all.push(difference(name, value(from), value(to), Class::Recreate, reason));
         }
         let ends = |property| match property {
             Property::Cpus => (from.cpus.to_string(), to.cpus.to_string()),
@@ -270,15 +284,18 @@ impl Comparison<'_> {
         };
         let differing = Property::ALL.into_iter().filter(|p| self.ordinals().any(|n| self.differs(*p, n)));
         let told = differing.map(|property| {
-            let class = if is_fixed(property) {
+            let (class, reason) = if is_fixed(property) {
                 (
                     Class::Recreate,
                     format!("the place cannot change that of a machine that exists: {REPLACED}"),
                 )
+            } else if self.is_overridden(property) {
+                (Class::Live, format!("this has no effect, because the site sets `{INSTANCE_TYPE}`"))
             } else {
                 (Class::Live, "the place changes it on the machine".to_owned())
             };
-            difference(property.as_str(), ends(property), class)
+            let (from, to) = ends(property);
+            difference(property.as_str(), from, to, class, reason)
         });
         all.extend(told);
         all
@@ -288,42 +305,28 @@ impl Comparison<'_> {
 /// What becomes of such machines.
 const REPLACED: &str = "it is replaced, a few at a time, and what only its disks hold goes with it";
 
-fn difference(what: &str, (from, to): (String, String), (class, reason): (Class, String)) -> Difference {
-    let what = format!("{what} of its machines");
-    Difference { what, from: Some(from), to: Some(to), class, undo: Undo::Reversible, reason, remedy: None }
+fn difference(what: &str, from: String, to: String, class: Class, reason: String) -> Difference {
+    let attribute = Attribute::Machine(what.to_owned());
+    Difference {
+        attribute,
+        from: Some(from),
+        to: Some(to),
+        class,
+        undo: Undo::Reversible,
+        reason,
+        remedy: None,
+    }
 }
 
 fn listed(names: &[String]) -> String {
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
-impl MachineMakeup {
-    /// The same of machines that exist already, which are as they are.
-    fn lent(self) -> Self {
-        let (cpus, memory_mib, disk_gib) = (0, 0, 0);
-        Self {
-            cpus,
-            memory_mib,
-            disk_gib,
-            disks: Vec::new(),
-            zones: Vec::new(),
-            settings: MachineSettings::new(),
-            ..self
-        }
-    }
-
-    /// The zone of the node with that number, from 1.
-    fn zone(&self, ordinal: u32) -> Option<&str> {
-        let index = (ordinal as usize - 1).checked_rem(self.zones.len())?;
-        self.zones.get(index).map(String::as_str)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::lock::LockedSite;
-    use castrum_model::resource::ExistingMachine;
+    use castrum_model::resource::{ExistingMachine, MachineSettings};
 
     fn group(text: &str) -> GroupName {
         text.parse().expect("a name")
@@ -341,6 +344,7 @@ mod tests {
             memory_mib: 4096,
             disk_gib: 20,
             disks,
+            disk_sizes_gib: vec![10],
             zones,
             settings: MachineSettings::new(),
         }
@@ -354,12 +358,12 @@ mod tests {
         let abilities = BTreeMap::from([("here".parse().expect("a name"), abilities)]);
         let first: Machines = [(group("agents"), agents())].into();
         assert_eq!(Remade::of(&lock, first.clone(), &abilities).changes, [], "nothing is known");
-        lock.machines = first;
+        lock.state.apply(StateChange::SetAppliedMachines(first));
         let mut wanted = agents();
         change(&mut wanted);
         let remade = Remade::of(&lock, [(group("agents"), wanted)].into(), &abilities);
         let told = remade.changes.iter().flat_map(|change| &change.differences);
-        let told = told.map(|d| format!("{} {:?} {:?}", d.what, d.from, d.class)).collect();
+        let told = told.map(|d| format!("{} {:?} {:?}", d.attribute, d.from, d.class)).collect();
         (told, remade.differing.iter().map(ToString::to_string).collect())
     }
 
@@ -412,11 +416,11 @@ mod tests {
             provider: "ssh".to_owned(),
             identity: None,
             settings: BTreeMap::new(),
-            lent: lent.into(),
+            hosts: lent.into(),
         };
-        lock.sites = [("here".parse().expect("a name"), site)].into();
+        lock.pins.sites = [("here".parse().expect("a name"), site)].into();
         let two = || MachineMakeup { count: 2, ..agents().lent() };
-        lock.machines = [(group("agents"), two())].into();
+        lock.state.apply(StateChange::SetAppliedMachines([(group("agents"), two())].into()));
         let public = MachineMakeup { role: Some(Role::PublicAgent), ..two() };
         let remade = Remade::of(&lock, [(group("agents"), public)].into(), &BTreeMap::new());
         assert!(remade.differing.contains("agents-4"), "{:?}", remade.differing);
@@ -426,11 +430,13 @@ mod tests {
     fn another_role_replaces_the_machines_of_agents_in_every_place_where_it_is_known() {
         let to = |from: Option<Role>, role| {
             let mut lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
-            lock.machines = [(group("agents"), MachineMakeup { role: from, ..agents() })].into();
+            lock.state.apply(StateChange::SetAppliedMachines(
+                [(group("agents"), MachineMakeup { role: from, ..agents() })].into(),
+            ));
             let wanted = MachineMakeup { role: Some(role), ..agents() };
             let remade = Remade::of(&lock, [(group("agents"), wanted)].into(), &BTreeMap::new());
             let told = remade.changes.iter().flat_map(|change| &change.differences);
-            (told.map(|d| (d.what.clone(), d.class)).collect::<Vec<_>>(), remade.differing.len())
+            (told.map(|d| (d.attribute.to_string(), d.class)).collect::<Vec<_>>(), remade.differing.len())
         };
         let replaced = (vec![("role of its machines".to_owned(), Class::Recreate)], 3);
         assert_eq!(to(Some(Role::Agent), Role::PublicAgent), replaced);

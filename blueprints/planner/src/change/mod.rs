@@ -12,11 +12,9 @@
 //! converged; a difference to any of them counts.
 
 mod differences;
-mod holdings;
 mod irreversible;
 mod machines;
-mod makeup;
-mod pins;
+mod sites;
 
 #[cfg(test)]
 mod tests;
@@ -28,21 +26,18 @@ use castrum_config::stack::{Class, Stack, Undo};
 use castrum_model::names::{ComponentName, GroupName, NodeName};
 use serde::{Deserialize, Serialize};
 
-pub use holdings::{Holding, Holdings};
-pub use irreversible::{Irreversible, to_back_up};
-pub use machines::{MachineChange, MachineMakeup, Machines, Remade, is_as_wanted, machines, replace_others};
-pub(crate) use makeup::left_for_good;
-pub use makeup::{Makeup, makeups};
-pub use pins::{BackError, taken_back, upgraded};
-
-/// Every makeup that some node may have, by component; the newest last.
-pub type Applied = BTreeMap<ComponentName, Vec<Makeup>>;
+use crate::lock::{Applied, Attribute, ClusterState, Makeup, StateChange};
+pub use irreversible::to_back_up;
+pub use machines::{
+    MachineChange, Remade, ShrunkVolume, begin_decommissions, forget_deleted_nodes, is_as_wanted,
+    replace_others, shrunk_volume,
+};
 
 /// One thing that is otherwise than it was applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
-    /// What, as in `setting quotaBytes` or `version of etcd-server`.
-    pub what: String,
+    /// The attribute that differs.
+    pub attribute: Attribute,
     /// How it was applied, if that can be said in a few words.
     pub from: Option<String>,
     /// How it shall be, likewise.
@@ -73,10 +68,52 @@ pub struct Change {
     pub differences: Vec<Difference>,
 }
 
+/// What nodes hold of each component.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Holdings {
+    pub(crate) components: BTreeMap<ComponentName, Holding>,
+    /// What is known of all others: nothing, and where some place could not be looked at, not even that.
+    pub(crate) others: Holding,
+}
+
+/// What nodes hold of one component.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Holding {
+    /// The nodes that hold it otherwise than they shall.
+    pub differing: BTreeMap<GroupName, BTreeSet<NodeName>>,
+    /// How many of them are to have other certificates and keys, which its process reads.
+    pub rekeyed: usize,
+    /// How many nodes hold it as they shall.
+    pub same: usize,
+    /// How many nodes may hold it that were not heard, or that are not declared.
+    pub unknown: usize,
+}
+
+impl Holding {
+    /// Whether some node holds the component, or may hold it.
+    pub fn may_be_held(&self) -> bool {
+        !self.differing.is_empty() || self.same + self.unknown > 0
+    }
+}
+
+impl Holdings {
+    /// What nodes hold of one component.
+    pub fn of_component(&self, name: &ComponentName) -> &Holding {
+        self.components.get(name).unwrap_or(&self.others)
+    }
+
+    /// The components that one node holds otherwise than it shall.
+    pub fn differing_on(&self, node: &NodeName) -> impl Iterator<Item = &ComponentName> {
+        let differs = |holding: &Holding| holding.differing.values().any(|nodes| nodes.contains(node));
+        self.components.iter().filter(move |(_, holding)| differs(holding)).map(|(name, _)| name)
+    }
+}
+
 /// Compares what was applied with what shall be. In order of name; what is the same has no entry.
 pub fn changes(
     applied: &Applied,
-    (stack, wanted): (&Stack, &BTreeMap<ComponentName, Makeup>),
+    stack: &Stack,
+    wanted: &BTreeMap<ComponentName, Makeup>,
     holdings: &Holdings,
 ) -> Vec<Change> {
     let none = Vec::new();
@@ -113,21 +150,13 @@ impl Change {
     }
 }
 
-/// Takes in what is about to be applied: what was before stays known until [`settled`].
-pub fn begun(applied: &mut Applied, wanted: &BTreeMap<ComponentName, Makeup>, holdings: &Holdings) {
-    // What no node can hold any more means nothing for the next change.
-    applied.retain(|name, _| holdings.of_component(name).may_be_held());
-    for (name, makeup) in wanted {
-        let known = applied.entry(name.clone()).or_default();
-        known.retain(|held| held != makeup);
-        known.push(makeup.clone());
-    }
-}
-
-/// Takes in that every node has taken up what was applied. Whether anything was known beside that.
-pub fn settled(applied: &mut Applied, wanted: &BTreeMap<ComponentName, Makeup>) -> bool {
-    let only = wanted.iter().map(|(name, makeup)| (name.clone(), vec![makeup.clone()])).collect();
-    let news = *applied != only;
-    *applied = only;
-    news
+/// Records the configurations that a run is about to roll out.
+pub fn begin_rollout(
+    state: &mut ClusterState,
+    components: BTreeMap<ComponentName, Makeup>,
+    holdings: &Holdings,
+) {
+    let applied = state.applied_components().keys();
+    let undeployed = applied.filter(|name| !holdings.of_component(name).may_be_held()).cloned().collect();
+    state.apply(StateChange::BeginRollout { components, undeployed });
 }

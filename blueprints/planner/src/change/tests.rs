@@ -6,9 +6,10 @@ use castrum_config::blueprint::StackChoice;
 use castrum_config::stack::StackFiles;
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
+use castrum_model::package::LockedPackage;
 
 use super::*;
-use crate::lock::{Lock, LockedComponent, LockedPackage};
+use crate::lock::{Lock, LockedComponent, makeups};
 
 /// A platform as it is declared and pinned.
 #[derive(Clone)]
@@ -47,7 +48,7 @@ impl Platform {
         let packages =
             vec![LockedPackage { name: package, version, architecture: "amd64".to_owned(), sha256, size: 1 }];
         let locked = LockedComponent { packages, bundle, ..LockedComponent::default() };
-        self.lock.components.insert(name(component), locked);
+        self.lock.pins.components.insert(name(component), locked);
         self
     }
 
@@ -69,12 +70,23 @@ impl Platform {
     }
 
     fn makeups(&self) -> BTreeMap<ComponentName, Makeup> {
-        makeups(&self.stack(), &self.choice, &self.lock)
+        makeups(&self.stack(), &self.choice, &self.lock.pins)
     }
 
     fn applied(&self) -> Applied {
         self.makeups().into_iter().map(|(name, makeup)| (name, vec![makeup])).collect()
     }
+}
+
+/// Rolls `platform` out over `applied`, and returns the configurations that the state then records.
+fn rolled_out(applied: &Applied, platform: &Platform, holdings: &Holdings) -> Applied {
+    let mut state = state_with(applied);
+    begin_rollout(&mut state, platform.makeups(), holdings);
+    state.applied_components().clone()
+}
+
+fn state_with(applied: &Applied) -> ClusterState {
+    serde_json::from_value(serde_json::json!({ "applied_components": applied })).expect("a state")
 }
 
 /// Every component is held by one node, otherwise than it shall be.
@@ -99,9 +111,9 @@ fn all_same() -> Holdings {
 }
 
 fn lines(applied: &Applied, after: &Platform, holdings: &Holdings) -> Vec<String> {
-    let changes = changes(applied, (&after.stack(), &after.makeups()), holdings);
+    let changes = changes(applied, &after.stack(), &after.makeups(), holdings);
     let line = |change: &Change, difference: &Difference| {
-        let Difference { what, from, to, class, undo, reason, remedy } = difference;
+        let Difference { attribute: what, from, to, class, undo, reason, remedy } = difference;
         let ends = match (from, to) {
             (Some(from), Some(to)) => format!(": {from} -> {to}"),
             _ => String::new(),
@@ -140,7 +152,11 @@ fn each_change_has_its_class_and_its_reason() {
         ),
         ("a template", swarm().replace("docker/daemon.json.hbs", "warn", "info")),
         ("a unit", swarm().replace("router/unit.service.hbs", "RestartSec=1", "RestartSec=2")),
-        ("a check", swarm().replace("stack.yaml", "It answers with measurements", "It does")),
+        ("a check", swarm().replace("stack.yaml", "9100/metrics", "9100/")),
+        (
+            "the description of a check",
+            swarm().replace("stack.yaml", "        description: ", "        description: Reworded "),
+        ),
         ("a founding", swarm().replace("stack.yaml", "SubnetSize: 24", "SubnetSize: 26")),
         ("another founding", swarm().replace("stack.yaml", "Attachable: true", "Attachable: false")),
         (
@@ -194,11 +210,11 @@ fn each_version_has_its_way_there_and_back() {
 fn there_is_a_way_back_as_long_as_somebody_runs_the_version_before() {
     let (old, new) = (Platform::swarm(), Platform::swarm().version("etcd", "etcd-server", "3.5.16-4"));
     let mut applied = old.applied();
-    begun(&mut applied, &new.makeups(), &all_same());
+    applied = rolled_out(&applied, &new, &all_same());
     assert_eq!(applied[&name("etcd")].len(), 2, "some node may still have the one before");
     let mut holdings = all_differ();
     let back = |holdings: &Holdings| {
-        let told = changes(&applied, (&old.stack(), &old.makeups()), holdings);
+        let told = changes(&applied, &old.stack(), &old.makeups(), holdings);
         told.iter().find(|change| change.component == name("etcd")).expect("it differs").class
     };
     assert_eq!(back(&holdings), Class::Forbidden);
@@ -210,10 +226,10 @@ fn there_is_a_way_back_as_long_as_somebody_runs_the_version_before() {
 fn data_that_each_node_has_for_itself_is_gone_back_to_by_nobody_who_wrote_it_anew() {
     let (old, new) = (Platform::swarm(), Platform::swarm().version("docker", "docker.io", "26.1.5+dfsg1-9"));
     let mut applied = old.applied();
-    begun(&mut applied, &new.makeups(), &all_same());
+    applied = rolled_out(&applied, &new, &all_same());
     let mut holdings = all_differ();
     let back = |holdings: &Holdings| {
-        let told = changes(&applied, (&old.stack(), &old.makeups()), holdings);
+        let told = changes(&applied, &old.stack(), &old.makeups(), holdings);
         told.iter().find(|change| change.component == name("docker")).expect("it differs").class
     };
     holdings.components.get_mut(&name("docker")).expect("held").same = 1;
@@ -231,38 +247,39 @@ fn what_data_stands_on_is_backed_up_before_it_changes_for_good_and_once() {
         holdings.components.values_mut().for_each(|holding| holding.same = 1);
         holdings
     };
-    let asked = |after: &Platform, lock: &Lock| {
-        let told = changes(&swarm().applied(), (&after.stack(), &after.makeups()), &all_same());
-        to_back_up(&after.stack(), (&told, &begun()), lock)
+    let asked = |after: &Platform, state: &ClusterState| {
+        let told = changes(&swarm().applied(), &after.stack(), &after.makeups(), &all_same());
+        to_back_up(&after.stack(), &told, &begun(), state)
             .into_keys()
             .map(|name| name.to_string())
             .collect::<Vec<_>>()
     };
-    let mut lock = swarm().lock;
+    let mut state = ClusterState::default();
     let docker = |version| swarm().version("docker", "docker.io", version);
-    assert_eq!(asked(&docker("26.1.5+dfsg1-9"), &lock), ["docker"], "the swarm's data is written by it");
-    assert_eq!(asked(&swarm().version("etcd", "etcd-server", "3.5.16-4"), &lock), ["etcd"]);
+    assert_eq!(asked(&docker("26.1.5+dfsg1-9"), &state), ["docker"], "the swarm's data is written by it");
+    assert_eq!(asked(&swarm().version("etcd", "etcd-server", "3.5.16-4"), &state), ["etcd"]);
     assert_eq!(
-        asked(&swarm().version("etcd", "etcd-server", "3.4.27-1"), &lock),
+        asked(&swarm().version("etcd", "etcd-server", "3.4.27-1"), &state),
         [""; 0],
         "it has a way back"
     );
     assert_eq!(
-        asked(&swarm().set("prometheus", "retention", "1d"), &lock),
+        asked(&swarm().set("prometheus", "retention", "1d"), &state),
         [""; 0],
         "nobody can back that up"
     );
     let told =
-        changes(&swarm().applied(), (&swarm().stack(), &docker("26.1.5+dfsg1-9").makeups()), &all_same());
-    lock.backed_up = to_back_up(&swarm().stack(), (&told, &begun()), &lock);
-    let again = to_back_up(&swarm().stack(), (&told, &all_differ()), &lock);
-    assert_eq!(again, lock.backed_up, "no node has begun, and data was written since");
-    assert_eq!(asked(&docker("26.1.5+dfsg1-9"), &lock), [""; 0], "it goes on with what was begun");
-    assert_eq!(asked(&docker("28.0.1-1"), &lock), ["docker"], "that is another one");
+        changes(&swarm().applied(), &swarm().stack(), &docker("26.1.5+dfsg1-9").makeups(), &all_same());
+    state.apply(StateChange::RecordBackup(to_back_up(&swarm().stack(), &told, &begun(), &state)));
+    let again = to_back_up(&swarm().stack(), &told, &all_differ(), &state);
+    assert_eq!(&again, state.backed_up_changes(), "no node has begun, and data was written since");
+    assert_eq!(asked(&docker("26.1.5+dfsg1-9"), &state), [""; 0], "it goes on with what was begun");
+    assert_eq!(asked(&docker("28.0.1-1"), &state), ["docker"], "that is another one");
     let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 1 };
-    let restore = crate::lock::LockedRestore { id: "1".to_owned(), backup: "etcd-1".to_owned(), snapshot };
-    lock.restores.insert(name("etcd"), restore);
-    assert_eq!(asked(&docker("28.0.1-1"), &lock), [""; 0], "what is replaced cannot be asked for");
+    let restore = crate::lock::PendingRestore { id: "1".to_owned(), backup: "etcd-1".to_owned(), snapshot };
+    let (component, lost) = (name("etcd"), BTreeSet::new());
+    state.apply(StateChange::BeginRestore { component, restore, bootstrap: false, lost });
+    assert_eq!(asked(&docker("28.0.1-1"), &state), [""; 0], "what is replaced cannot be asked for");
 }
 
 #[test]
@@ -279,15 +296,19 @@ fn a_version_and_a_setting_of_a_component_change_together_and_each_is_told() {
 fn what_was_begun_is_known_until_every_node_has_taken_it_up() {
     let (first, second) = (Platform::swarm(), Platform::swarm().set("etcd", "quotaBytes", 5_u64));
     let (mut applied, etcd) = (first.applied(), name("etcd"));
-    begun(&mut applied, &second.makeups(), &all_same());
+    applied = rolled_out(&applied, &second, &all_same());
     // The next apply was not completed either: each of both may run somewhere.
     assert_eq!(lines(&applied, &second, &all_differ()).len(), Platform::swarm().stack().components.len());
     assert!(lines(&applied, &second, &all_differ()).iter().any(|line| line.contains("2147483648 -> 5")));
-    begun(&mut applied, &first.makeups(), &all_same());
+    applied = rolled_out(&applied, &first, &all_same());
     assert_eq!(applied[&etcd], [second.makeups()[&etcd].clone(), first.makeups()[&etcd].clone()]);
-    assert!(settled(&mut applied, &first.makeups()));
-    assert_eq!(applied, first.applied());
-    assert!(!settled(&mut applied, &first.makeups()));
+    let mut state = state_with(&applied);
+    let end = StateChange::EndRollout { components: first.makeups(), machines: BTreeMap::new() };
+    assert_ne!(applied, first.applied());
+    state.apply(end.clone());
+    assert_eq!(state, state_with(&first.applied()));
+    state.apply(end);
+    assert_eq!(state, state_with(&first.applied()));
 }
 
 #[test]
@@ -298,7 +319,7 @@ fn what_no_node_can_hold_may_be_anything() {
     let blind = Holdings { others: Holding { unknown: 1, ..Holding::default() }, ..Holdings::default() };
     assert_eq!(lines(&applied, &after, &blind).len(), 1, "where nobody can look, there may be some");
     let mut begun_anew = applied;
-    begun(&mut begun_anew, &after.makeups(), &Holdings::default());
+    begun_anew = rolled_out(&begun_anew, &after, &Holdings::default());
     assert_eq!(begun_anew, after.applied());
 }
 

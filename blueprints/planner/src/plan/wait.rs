@@ -1,33 +1,29 @@
-//! Waits: what is not done yet, the gate that it stands before, and what would open that.
-//!
-//! A wait is told in words for people ([`Blocked::waits_for`]) and as data for programs ([`Gate`]). When a gate is looked
-//! at next, and since when it has been awaited, is computed here from what was observed.
+//! Blocked work and the conditions that it waits for.
 
-use std::collections::BTreeMap;
+use std::fmt;
 
-use castrum_model::manifest::FAILING_CHECK_SECONDS;
-use castrum_model::names::{ComponentName, NodeName, ResourcePath, SiteName, Timestamp};
-use castrum_model::preflight::PREFLIGHT_AGAIN_MS;
-use castrum_model::status::Verdict;
+use castrum_model::availability::Availability;
+use castrum_model::keys::Stage;
+use castrum_model::membership::MemberChange;
+use castrum_model::names::{ComponentName, GroupName, NodeName, ResourcePath, SiteName, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{Plan, Progress};
-use crate::desired::Desired;
-use crate::event::{Event, What};
-use crate::observed::{Heard, Observed};
+use super::{NodeList, Subject, with_text};
 
 /// Something that cannot be done yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocked {
     /// What waits.
-    pub subject: String,
+    #[serde(serialize_with = "with_text")]
+    pub subject: Subject,
     /// What it waits for.
-    pub waits_for: String,
-    /// The same as data.
+    #[serde(serialize_with = "with_text")]
+    pub waits_for: WaitReason,
+    /// The [`WaitReason::gate`] of `waits_for`.
     pub gate: Gate,
     /// Since when.
     pub since: Timestamp,
-    /// What was last seen of the thing awaited.
+    /// The last observation of the awaited object, for display only.
     pub last_seen: String,
     /// The node concerned, if it is one.
     pub node: Option<NodeName>,
@@ -132,23 +128,6 @@ pub enum Gate {
     Blueprint,
 }
 
-/// What is known of a wait beside itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Outlook {
-    /// Since when it waits, as far as the node itself knows of it.
-    pub since: Timestamp,
-    /// When what it waits for was last looked at or heard of, by the installer's clock.
-    pub last_seen_at: Option<Timestamp>,
-    /// When it is looked at next; `None` where it is told as soon as it happens, or nobody looks any more.
-    pub next_check: Option<Timestamp>,
-    /// How many seconds a run waits for it before it is debt; `None` where it never is by itself.
-    pub patience_seconds: Option<u32>,
-    /// What would open the gate, in a sentence.
-    pub unblocks: String,
-    /// A command that shows more, without the name of the program and the blueprint (`-f`).
-    pub command: Option<String>,
-}
-
 impl Gate {
     /// Whether it opens by the node's own doing, and the node goes on then with nobody to tell it.
     pub fn is_of_node(&self) -> bool {
@@ -156,7 +135,7 @@ impl Gate {
     }
 
     /// Whether only steps of an installer open it, or another wait that ends.
-    pub(super) fn is_of_steps(&self) -> bool {
+    pub(crate) fn is_of_steps(&self) -> bool {
         use Gate::{Addresses, Bundle, Component, Founding, Program, Resource, Turn};
         matches!(
             self,
@@ -165,215 +144,374 @@ impl Gate {
     }
 }
 
-impl Blocked {
-    /// What is known of this wait beside itself.
-    pub fn outlook(&self, desired: &Desired, observed: &Observed) -> Outlook {
-        let heard = self.node.as_ref().and_then(|node| observed.nodes.get(node)?.heard.as_ref());
-        Outlook {
-            since: self.since.min(self.own_since(heard).unwrap_or(self.since)),
-            last_seen_at: self.last_seen_at(observed, heard),
-            next_check: self.next_check(desired, heard),
-            patience_seconds: self.patience(desired),
-            unblocks: self.unblocks(desired),
-            command: self.command(desired),
+/// What blocked work waits for. [`Gate`] is the category of it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the message of each variant describes it")]
+#[rustfmt::skip]
+pub enum WaitReason {
+    // Failed steps and refused changes.
+    NextTry { at: Timestamp },
+    Operator,
+    WorkingAgent,
+    OtherChange { components: Vec<ComponentName>, generation: u64 },
+    DeclaredRole,
+    Declaration,
+    NoReplacement,
+
+    // Sites, resources and machines.
+    Site { site: SiteName },
+    OtherSite { site: SiteName },
+    Resource { path: ResourcePath },
+    ReplacementResource { path: ResourcePath },
+    ResourceRemoval { path: ResourcePath },
+    ResourceUser { path: ResourcePath },
+    HostRelease { path: ResourcePath },
+    MachineAddress,
+    MasterAddresses,
+    NodeAddresses { missing: usize },
+    LostMachine,
+    MachineListing { seconds: u64 },
+
+    // Agents.
+    PausedAgent,
+    Agent { again: bool },
+    AgentReconnect,
+    AgentOrTimeout { node: NodeName },
+    Preflight,
+    AgentProblem,
+    AgentRestart,
+    AgentBinary,
+    Manifest { generation: u64 },
+    Availability { node: NodeName, want: Availability, workload: Option<u32> },
+    KeyRotation { node: NodeName, stage: Stage, reachable: bool },
+
+    // Components and restores.
+    Bundle { component: ComponentName },
+    Checks { component: ComponentName },
+    LocalDependency { component: ComponentName, node: NodeName },
+    RemoteDependency { component: ComponentName, on_masters: bool, healthy: usize, total: usize, needed: usize },
+    RestoredData { component: ComponentName, restored: ComponentName },
+    RestoreSnapshot { component: ComponentName },
+    RestoreOnNodes { component: ComponentName, nodes: NodeList },
+    RestoreJoin { component: ComponentName, nodes: NodeList },
+    RestoreBootstrapNode { component: ComponentName },
+    RestoreBootstrap { component: ComponentName, node: NodeName },
+    BootstrapNode { component: ComponentName },
+    Bootstrap { component: ComponentName, node: NodeName },
+
+    // Membership.
+    InitialMembers { component: ComponentName },
+    Admission { component: ComponentName },
+    MemberChange { component: ComponentName, executor: NodeName, change: MemberChange, node: NodeName },
+    BeforeMemberChange { component: ComponentName, condition: MemberCondition, change: MemberChange, node: NodeName },
+    FullMembership,
+    MemberList,
+    MemberRemoval { node: NodeName },
+    DeadMemberRemoval { node: NodeName },
+
+    // The rollout schedule.
+    Canary { node: NodeName, seconds: u32 },
+    FailedCanary { node: NodeName, failure: CanaryFailure },
+    FinalBake { node: NodeName, seconds: u32, last: NodeName },
+    UpgradeGate { gate: Box<UpgradeGate> },
+    OtherNodes,
+    MembershipChange,
+    LeavingMember { node: NodeName },
+    JoiningMembers { nodes: NodeList },
+    HealthyMasters { nodes: NodeList },
+    MasterRollout { nodes: NodeList },
+    MasterRolloutHealth { nodes: NodeList },
+    ZoneCapacity { group: GroupName, zone: String },
+    GroupCapacity { group: GroupName, minimum: usize },
+    PublicCapacity { minimum: usize, serving: usize },
+    NewNodes { nodes: NodeList },
+    DrainTurn,
+
+    // `castrum recover`.
+    RecoveredComponents,
+    RecoveredNode { node: NodeName },
+    RecoveredMasters,
+    RecoveredAgents,
+    RecoveryAddress,
+}
+
+impl WaitReason {
+    /// The category of this reason.
+    pub fn gate(&self) -> Gate {
+        match self {
+            Self::NextTry { at } => Gate::NextTry { at: *at },
+            Self::Operator | Self::WorkingAgent => Gate::Somebody,
+            Self::OtherChange { generation, .. } => Gate::FellBack { generation: *generation },
+            Self::DeclaredRole | Self::Declaration | Self::NoReplacement => Gate::Blueprint,
+            Self::Site { site } | Self::OtherSite { site } => Gate::Site { site: site.clone() },
+            Self::Resource { path }
+            | Self::ReplacementResource { path }
+            | Self::ResourceRemoval { path }
+            | Self::ResourceUser { path }
+            | Self::HostRelease { path } => Gate::Resource { path: path.clone() },
+            Self::MachineAddress | Self::MasterAddresses | Self::NodeAddresses { .. } => Gate::Addresses,
+            Self::LostMachine | Self::MachineListing { .. } | Self::PausedAgent => Gate::Machine,
+            Self::Agent { again } => Gate::Agent { again: *again },
+            Self::AgentReconnect | Self::AgentOrTimeout { .. } => Gate::Agent { again: true },
+            Self::Preflight => Gate::Preflight,
+            Self::AgentProblem | Self::AgentRestart => Gate::Node,
+            Self::AgentBinary => Gate::Program,
+            Self::Manifest { generation } => Gate::Manifest { generation: *generation },
+            Self::Availability { workload, .. } => Gate::Availability { workload: *workload },
+            Self::KeyRotation { reachable, .. } => {
+                if *reachable {
+                    Gate::Turn
+                } else {
+                    Gate::Agent { again: true }
+                }
+            }
+            Self::Bundle { component } => Gate::Bundle { component: component.clone() },
+            Self::Checks { component } => Gate::Checks { component: component.clone() },
+            Self::LocalDependency { component, .. }
+            | Self::RemoteDependency { component, .. }
+            | Self::RestoredData { component, .. }
+            | Self::RestoreSnapshot { component }
+            | Self::RestoreOnNodes { component, .. }
+            | Self::RestoreJoin { component, .. }
+            | Self::RestoreBootstrapNode { component }
+            | Self::RestoreBootstrap { component, .. } => Gate::Component { component: component.clone() },
+            Self::BootstrapNode { component } | Self::Bootstrap { component, .. } => {
+                Gate::Founding { component: component.clone() }
+            }
+            Self::InitialMembers { component }
+            | Self::Admission { component }
+            | Self::MemberChange { component, .. }
+            | Self::BeforeMemberChange { component, .. } => Gate::Members { component: component.clone() },
+            Self::FullMembership
+            | Self::MemberList
+            | Self::MemberRemoval { .. }
+            | Self::DeadMemberRemoval { .. }
+            | Self::OtherNodes
+            | Self::MembershipChange
+            | Self::LeavingMember { .. }
+            | Self::JoiningMembers { .. }
+            | Self::HealthyMasters { .. }
+            | Self::MasterRollout { .. }
+            | Self::MasterRolloutHealth { .. }
+            | Self::ZoneCapacity { .. }
+            | Self::GroupCapacity { .. }
+            | Self::PublicCapacity { .. }
+            | Self::NewNodes { .. }
+            | Self::DrainTurn
+            | Self::RecoveredComponents
+            | Self::RecoveredNode { .. }
+            | Self::RecoveredMasters
+            | Self::RecoveredAgents
+            | Self::RecoveryAddress => Gate::Turn,
+            Self::Canary { node, .. } | Self::FailedCanary { node, .. } | Self::FinalBake { node, .. } => {
+                Gate::Canary { node: node.clone() }
+            }
+            Self::UpgradeGate { gate } => Gate::Replication {
+                node: gate.node.clone(),
+                component: gate.component.clone(),
+                check: gate.check.clone(),
+            },
         }
     }
 
-    /// Since when a node or its component is as it is, by the installer's clock. A mere look knows no better.
-    fn own_since(&self, heard: Option<&Heard>) -> Option<Timestamp> {
-        let heard = heard?;
-        let since = match &self.gate {
-            Gate::Checks { component } => heard.status.components.get(component)?.since,
-            Gate::Node => heard.status.problem_since?,
-            _ => return None,
+    /// The text of the reason. With `one_of_many`, it is worded for a line about that node and others that wait in the same way.
+    pub fn describe(&self, one_of_many: Option<&NodeName>) -> String {
+        let its = if one_of_many.is_some() { "their" } else { "its" };
+        let name = |node: &NodeName| {
+            if Some(node) == one_of_many { "the same node".to_owned() } else { node.to_string() }
         };
-        Some(heard.by_our_clock(since))
-    }
-
-    fn last_seen_at(&self, observed: &Observed, heard: Option<&Heard>) -> Option<Timestamp> {
-        match &self.gate {
-            Gate::Site { .. } | Gate::Blueprint => None,
-            Gate::Resource { .. } | Gate::NextTry { .. } | Gate::Somebody => {
-                Some(observed.taken_at).filter(|at| *at > Timestamp(0))
+        match self {
+            Self::NextTry { .. } => format!("{its} next try"),
+            Self::Operator => "somebody to look at it".to_owned(),
+            Self::WorkingAgent => "an agent that comes up there".to_owned(),
+            Self::OtherChange { components, .. } => {
+                format!("another change of {}, or to be told to try the same again", components.join(", "))
             }
-            Gate::Addresses | Gate::Machine => Some(observed.taken_at),
-            _ => heard.map(|heard| heard.at),
-        }
-    }
-
-    /// How many seconds it is waited for before it is debt.
-    fn patience(&self, desired: &Desired) -> Option<u32> {
-        let limits = &desired.limits;
-        match self.gate {
-            _ if self.by_debt => None,
-            Gate::Checks { .. } | Gate::Manifest { .. } | Gate::Replication { .. } => {
-                Some(limits.settle_seconds)
+            Self::DeclaredRole => "the blueprint to declare it in its role".to_owned(),
+            Self::Declaration => "the blueprint to declare it again".to_owned(),
+            Self::NoReplacement => "it not to be replaced".to_owned(),
+            Self::Site { site } => format!("the site `{site}` to be seen again"),
+            Self::OtherSite { site } => {
+                format!("the site `{site}` to be seen again, where its machine may be")
             }
-            Gate::Agent { again: true } => Some(limits.silence_seconds),
-            Gate::Agent { again: false } => Some(limits.boot_seconds),
-            Gate::Availability { .. } => {
-                let pinned = self.node.as_ref().and_then(|node| desired.availability.get(node));
-                pinned.and_then(|pinned| pinned.patience_seconds).or(Some(limits.drain_seconds))
+            Self::Resource { path } => format!("the {} `{}`", path.kind, path.name),
+            Self::ReplacementResource { path } => {
+                format!("the {} `{}`, which the new machine needs", path.kind, path.name)
             }
-            _ => None,
-        }
-    }
-
-    fn next_check(&self, desired: &Desired, heard: Option<&Heard>) -> Option<Timestamp> {
-        match &self.gate {
-            Gate::NextTry { at } => Some(*at),
-            Gate::Checks { component } => next_run(desired, heard?, component),
-            Gate::Preflight => {
-                let (heard, report) = (heard?, heard?.status.preflight.as_ref()?);
-                let age = heard.status.at.since(report.at);
-                Some(Timestamp((heard.at.0 + PREFLIGHT_AGAIN_MS).saturating_sub(age)))
+            Self::ResourceRemoval { path } => format!("{path} to be removed"),
+            Self::ResourceUser { path } => format!("`{path}`, which may still use it"),
+            Self::HostRelease { path } => format!("{} to leave the machine that it is to have", path.name),
+            Self::MachineAddress => "the address of its machine".to_owned(),
+            Self::MasterAddresses => "the addresses of all masters, which its boot data names".to_owned(),
+            Self::NodeAddresses { missing } => {
+                format!("the addresses of {missing} more nodes, which its config names")
             }
-            _ => None,
-        }
-    }
-
-    fn unblocks(&self, desired: &Desired) -> String {
-        use Gate::{Addresses, Bundle, Canary, Component, Founding, Members, Program, Resource, Turn};
-        match &self.gate {
-            Addresses
-            | Bundle { .. }
-            | Canary { .. }
-            | Program
-            | Component { .. }
-            | Founding { .. }
-            | Members { .. }
-            | Resource { .. }
-            | Turn
-                if self.by_debt =>
-            {
-                "what it waits for is set aside: that to be mended, and another apply".to_owned()
+            Self::LostMachine => format!("{its} machine to be there again"),
+            Self::MachineListing { seconds } => {
+                format!("{its} place to show its machine, which may take {seconds} s")
             }
-            Gate::NextTry { .. } => "the next try to succeed; it comes by itself".to_owned(),
-            Gate::Somebody => "what failed to be mended, and another apply".to_owned(),
-            Gate::Site { site } => {
-                format!("the site `{site}` to answer: look at its network and credentials, then apply again")
+            Self::PausedAgent | Self::Agent { .. } => format!("{its} agent to be heard"),
+            Self::AgentReconnect => format!("{its} agent to be heard again"),
+            Self::AgentOrTimeout { node } => format!("{} to be heard again, or to be silent", name(node)),
+            Self::Preflight => format!("{its} machine to have what is asked for"),
+            Self::AgentProblem => format!("{its} agent to go on"),
+            Self::AgentRestart => format!("{its} agent to be started with them"),
+            Self::AgentBinary => "the agent that it shall run to be in the depot".to_owned(),
+            Self::Manifest { generation } => format!("{its} agent to take up generation {generation}"),
+            Self::Availability { node, want, workload } => match workload {
+                Some(0) | None => format!("a master to make it {want}"),
+                Some(1) => format!("1 task to end on {}", name(node)),
+                Some(count) => format!("{count} tasks to end on {}", name(node)),
+            },
+            Self::KeyRotation { node, stage, .. } => match stage {
+                Stage::Overlap => format!("{node} to trust the new keys beside the old ones"),
+                Stage::Steady | Stage::Reissue => {
+                    format!("{node} to be well with a certificate of the new CA")
+                }
+            },
+            Self::Bundle { component } => format!("the bundle of {component} to be in the depot"),
+            Self::Checks { .. } => format!("{its} checks to be ok"),
+            Self::LocalDependency { component, node } => format!("{component} on {}", name(node)),
+            Self::RemoteDependency { component, on_masters, healthy, total, needed } => format!(
+                "{component} is healthy on {healthy} of {total} {}, and {needed} are needed",
+                if *on_masters { "masters" } else { "agents" }
+            ),
+            Self::RestoredData { restored, .. } => format!("{restored} to be restored from its backup"),
+            Self::RestoreSnapshot { .. } => format!("{its} snapshot to be in the depot of a master"),
+            Self::RestoreOnNodes { nodes, .. } => format!("{nodes} to lay it down and be healthy"),
+            Self::RestoreJoin { nodes, .. } => format!("{nodes} to join it"),
+            Self::RestoreBootstrapNode { .. } => "a master that can found it".to_owned(),
+            Self::RestoreBootstrap { node, .. } => format!("{node} to found it from the backup"),
+            Self::BootstrapNode { component } => format!("a master to be chosen that founds {component}"),
+            Self::Bootstrap { component, node } => format!("{component} to be founded on {node}"),
+            Self::InitialMembers { component } => {
+                format!("the first members of {component} to be written down")
             }
-            Gate::Resource { path } => format!("`{path}` to be as it is wanted; it is worked on"),
-            Gate::Addresses => "the machines to have their addresses; their place gives them".to_owned(),
-            Gate::Machine => "somebody to bring the machine back, or to resume it, at its place".to_owned(),
-            Gate::Preflight => "what it lacks to be mended; its agent looks again by itself".to_owned(),
-            Gate::Node => "what the node says to be mended there".to_owned(),
-            Gate::Agent { .. } => "the agent to reach a master; its log says what hinders it".to_owned(),
-            Gate::Bundle { component } => {
-                format!("the bundle of {component} to be on some master; the installer brings it there")
+            Self::Admission { component } => format!("{its} admission to the members of {component}"),
+            Self::MemberChange { executor, change, node, .. } => {
+                format!("{executor} to {} {node}", change.as_str())
             }
-            Gate::Program => "the agent to be on some master; the installer brings it there".to_owned(),
-            Gate::Component { component } => {
-                format!("{component} to become healthy; nothing is to be done here")
+            Self::BeforeMemberChange { condition, change, node, .. } => format!(
+                "{condition}, before {node} {}",
+                match change {
+                    MemberChange::Admit => "is admitted",
+                    MemberChange::Promote => "is given a vote",
+                    MemberChange::Expel => "is expelled",
+                }
+            ),
+            Self::FullMembership => "it to be a member of all that masters are members of".to_owned(),
+            Self::MemberList => "the members to be written down, of which it may be one".to_owned(),
+            Self::MemberRemoval { node } => format!("{node} to be expelled from all that it is a member of"),
+            Self::DeadMemberRemoval { node } => {
+                format!("the member that {} was to be expelled, whose machine is gone", name(node))
             }
-            Gate::Founding { component } => format!("the node that founds {component} to have done so"),
-            Gate::Members { component } => {
-                format!("the members of {component} to be changed; that goes on by itself, one by one")
+            Self::Canary { node, seconds } => {
+                format!("{node}, which has the change first, to be healthy with it for {seconds} s")
             }
-            Gate::Turn => "the nodes before it to be healthy after their change".to_owned(),
-            Gate::Canary { node } => format!("{node} to be well with the change; its health is watched"),
-            Gate::Replication { node, component, check } => {
-                format!("what the check {check} of {component} finds on {node} to be mended there")
+            Self::FailedCanary { node, failure } => {
+                format!("{node} to be well with the same change: it {failure}")
             }
-            Gate::FellBack { .. } => {
-                "what was not well to be mended in the blueprint, or where it lies, and another apply; the same is tried \
-                 again with `--retry`"
-                    .to_owned()
+            Self::FinalBake { node, seconds, last } => format!(
+                "{node} to be healthy with its change for {seconds} s: after {}, nobody goes back",
+                name(last)
+            ),
+            Self::UpgradeGate { gate } => gate.describe(&name(&gate.node)),
+            Self::OtherNodes => "other nodes of its kind to be healthy after their change".to_owned(),
+            Self::MembershipChange => "the members of what masters run to be changed".to_owned(),
+            Self::LeavingMember { node } => format!("{node} to be expelled first"),
+            Self::JoiningMembers { nodes } => format!("{nodes} to become a member first"),
+            Self::HealthyMasters { nodes } => format!("masters to be well first: {nodes}"),
+            Self::MasterRollout { nodes } => format!("masters to be changed first: {nodes}"),
+            Self::MasterRolloutHealth { nodes } => {
+                format!("masters to be healthy with the same change: {nodes}")
             }
-            Gate::Manifest { generation } => {
-                format!("the agent to fetch generation {generation}; its log says what hinders it")
+            Self::ZoneCapacity { group, zone } => {
+                format!("another node of {group} in the zone {zone} to serve")
             }
-            Gate::Checks { component } if desired.renderer.has_process(component) => {
-                format!("the checks of {component} to be ok; its log says why they are not")
+            Self::GroupCapacity { group, minimum } => format!("{minimum} of {group} to serve beside it"),
+            Self::PublicCapacity { minimum, serving } => {
+                format!("{minimum} public agents to serve beside it, and {serving} do")
             }
-            Gate::Checks { component } => format!("the checks of {component} to be ok"),
-            Gate::Availability { workload: Some(1..) } => {
-                "the tasks on the node to end; those of services begin elsewhere, if there is room".to_owned()
-            }
-            Gate::Availability { .. } => {
-                "a master to answer the node's agent; its log says what hinders it".to_owned()
-            }
-            Gate::Blueprint => "the blueprint to declare what there is".to_owned(),
-        }
-    }
-
-    fn command(&self, desired: &Desired) -> Option<String> {
-        let node = self.node.as_ref();
-        match &self.gate {
-            Gate::Checks { component } if !desired.renderer.has_process(component) => {
-                Some("get checks".to_owned())
-            }
-            Gate::Checks { component } => node.map(|node| format!("node logs {node} {component}")),
-            Gate::Agent { .. }
-            | Gate::FellBack { .. }
-            | Gate::Node
-            | Gate::Manifest { .. }
-            | Gate::Availability { .. } => node.map(|node| format!("node logs {node} agent")),
-            Gate::Component { component } => Some(format!("explain wait {component}")),
-            Gate::Canary { node } => Some(format!("explain wait {node}")),
-            Gate::Replication { component, .. } if !desired.renderer.has_process(component) => {
-                Some("get checks".to_owned())
-            }
-            Gate::Replication { node, component, .. } => Some(format!("node logs {node} {component}")),
-            Gate::Preflight => node.map(|node| format!("preflight {node}")),
-            Gate::Somebody => Some("get resources".to_owned()),
-            _ => None,
+            Self::NewNodes { nodes } => format!("others to serve in its place: {nodes}"),
+            Self::DrainTurn => format!("{its} turn to be drained"),
+            Self::RecoveredComponents => format!("{its} components to be healthy after the change"),
+            Self::RecoveredNode { node } => format!("{node} to be well"),
+            Self::RecoveredMasters => "the masters to be well".to_owned(),
+            Self::RecoveredAgents => "other agents to be well".to_owned(),
+            Self::RecoveryAddress => "the address of its machine to be well".to_owned(),
         }
     }
 }
 
-/// When the first of a component's checks that are not ok is run again, by the installer's clock.
-fn next_run(desired: &Desired, heard: &Heard, component: &ComponentName) -> Option<Timestamp> {
-    let status = heard.status.components.get(component)?;
-    let every = desired.renderer.check_intervals(component);
-    let ill = |(check, result): &(&String, &castrum_model::status::CheckResult)| {
-        result.verdict != Verdict::Ok && desired.renderer.is_of_health(component, check)
-    };
-    let awaited = status.checks.iter().filter(ill);
-    let due = |(name, result): (&String, &castrum_model::status::CheckResult)| {
-        // What is not ok is looked at more often than what is; this is the latest.
-        let ahead = u64::from(FAILING_CHECK_SECONDS.min(*every.get(name.as_str())?)) * 1000;
-        let age = heard.status.at.since(result.at);
-        Some(Timestamp((heard.at.0 + ahead).saturating_sub(age)))
-    };
-    awaited.filter_map(due).min()
-}
-
-/// Since when things have been waited for, over plan after plan.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Waiting {
-    since: BTreeMap<(String, String), Timestamp>,
-}
-
-impl Waiting {
-    /// What the last run of a journal told of its waits: they have lasted since then, unless it ended well.
-    pub fn told(events: &[Event]) -> Self {
-        let last = events.iter().rev().take_while(|event| !matches!(event.what, What::RunStarted { .. }));
-        let told = last.into_iter().find_map(|event| match &event.what {
-            What::Waiting { blocked } => Some(Self::of(blocked)),
-            What::RunFinished { progress: Some(Progress::Converged), .. } => Some(Self::default()),
-            _ => None,
-        });
-        told.unwrap_or_default()
-    }
-
-    /// What was told of waits before.
-    fn of(blocked: &[Blocked]) -> Self {
-        let key = |blocked: &Blocked| (blocked.subject.clone(), blocked.waits_for.clone());
-        Self { since: blocked.iter().map(|blocked| (key(blocked), blocked.since)).collect() }
-    }
-
-    /// Takes in the waits of a plan, and lets each begin when it was first seen. What is no longer awaited is forgotten.
-    pub fn note(&mut self, plan: &mut Plan) {
-        let mut since = BTreeMap::new();
-        for blocked in &mut plan.blocked {
-            let key = (blocked.subject.clone(), blocked.waits_for.clone());
-            blocked.since = self.since.get(&key).map_or(blocked.since, |first| blocked.since.min(*first));
-            since.insert(key, blocked.since);
-        }
-        self.since = since;
+impl fmt::Display for WaitReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.describe(None))
     }
 }
 
-#[cfg(test)]
-mod tests;
+/// A condition that must hold before a membership change starts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the message of each variant describes it")]
+pub enum MemberCondition {
+    Majority,
+    OtherMembers,
+    MasterRollout,
+    Executor,
+    UpgradeGate { gate: Box<UpgradeGate> },
+}
+
+impl fmt::Display for MemberCondition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = match self {
+            Self::Majority => "a majority of its members to be well".to_owned(),
+            Self::OtherMembers => "every other member to be well".to_owned(),
+            Self::MasterRollout => "the changes of masters to end".to_owned(),
+            Self::Executor => "a member that has not just gone back from a change".to_owned(),
+            Self::UpgradeGate { gate } => gate.describe(gate.node.as_str()),
+        };
+        f.pad(&text)
+    }
+}
+
+/// A check that must pass on a master before another master is changed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UpgradeGate {
+    /// The master that runs the check.
+    pub node: NodeName,
+    /// The component that declares the check.
+    pub component: ComponentName,
+    /// The name of the check.
+    pub check: String,
+    /// The description of the check in the stack.
+    pub description: String,
+}
+
+impl UpgradeGate {
+    fn describe(&self, node: &str) -> String {
+        format!("check {} of {} to be ok on {node}: {}", self.check, self.component, self.description)
+    }
+}
+
+/// How a change failed on the node that got it first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CanaryFailure {
+    /// The node rolled its components back.
+    RolledBack,
+    /// The node rolled its agent back.
+    AgentRolledBack,
+    /// The node became unreachable.
+    Unreachable,
+}
+
+impl fmt::Display for CanaryFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::RolledBack => "went back from it; mend the change, or try the same again with `--retry`",
+            Self::AgentRolledBack => "went back from it; bring another agent",
+            Self::Unreachable => "fell silent with it; bring the node back, or replace it",
+        })
+    }
+}

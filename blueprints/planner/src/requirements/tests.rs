@@ -329,7 +329,7 @@ mod held_back {
     use std::sync::Arc;
 
     use super::*;
-    use castrum_agent_core::{Action, Attempt, HeldFacts, NodeFacts, apply, decide, holds};
+    use castrum_agent_core::{Action, Attempt, HeldFacts, NodeFacts, decide, holds};
     use castrum_model::manifest::{Blob, ComponentManifest, Digests, Manifest};
     use castrum_model::status::Phase;
 
@@ -371,6 +371,7 @@ mod held_back {
             recall: std::collections::BTreeMap::new(),
             incarnation: None,
             excused: BTreeSet::new(),
+            authorized_keys: Vec::new(),
             probation: None,
             availability: castrum_model::availability::Availability::Active,
             credentials: None,
@@ -398,7 +399,8 @@ mod held_back {
             (held.phase, held.note.as_deref()),
             (Phase::Waiting, Some("the machine is being looked at first"))
         );
-        apply(&manifest, &mut facts, &decision.actions[0]);
+        let of = manifest.preflight.as_ref().expect("asked for").of.clone();
+        facts.preflight = Some(Report { of, at: NOW, attempt: 1, lacks: Vec::new(), holds: false });
         let decision = decide(&manifest, &facts, NOW);
         assert!(matches!(decision.actions[..], [Action::Configure { .. }]), "{:?}", decision.actions);
     }

@@ -62,7 +62,7 @@ async fn sigkill_leaves_no_half_blob() {
     large(dir.path());
     let mut killed = 0;
     for millis in [30, 120, 300, 700, 1500] {
-        let name = "artifacts::tests::killed::the_run_that_is_killed";
+        let name = "tests::killed::the_run_that_is_killed";
         let mut child = Command::new(env::current_exe().unwrap())
             .args(["--exact", name])
             .env(CHILD, dir.path())

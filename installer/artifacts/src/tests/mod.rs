@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use castrum_config::stack::{DebSource, Source};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest};
-use castrum_planner::lock::LockedPackage;
+use castrum_model::package::LockedPackage;
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 

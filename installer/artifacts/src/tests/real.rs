@@ -97,7 +97,7 @@ fn shipped() -> Orders {
             }
         }
     }
-    orders((&Stack::read(&files).unwrap(), &files), &StackChoice::default()).unwrap()
+    orders(&Stack::read(&files).unwrap(), &files, &StackChoice::default()).unwrap()
 }
 
 /// Prints what it costs: `cargo test -p castrum artifacts -- --ignored --nocapture`.

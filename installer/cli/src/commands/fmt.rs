@@ -2,18 +2,44 @@
 
 use castrum_config::document::fmt::format;
 use castrum_config::document::{Findings, read};
+use castrum_engine::ops::{self, Error};
+use castrum_engine::state::is_stream;
+
+use crate::output::{note, print};
+use crate::{args, exit};
+
+/// `castrum fmt`.
+pub fn run(args: &args::Fmt) -> Result<u8, Error> {
+    let path = &args.blueprint.file;
+    let formatted =
+        canonical(&path.display().to_string(), &ops::read_blueprint(path)?).map_err(Error::invalid)?;
+    if is_stream(path) && !args.check {
+        print(&formatted.text);
+        return Ok(exit::SUCCESS);
+    }
+    if !formatted.changed {
+        return Ok(exit::SUCCESS);
+    }
+    if args.check {
+        note(&format!("{} would change\n", path.display()));
+        return Ok(exit::DIFFERENCES);
+    }
+    ops::write_blueprint(path, &formatted.text)?;
+    note(&format!("{} is in its usual form now\n", path.display()));
+    Ok(exit::SUCCESS)
+}
 
 /// A blueprint in its canonical layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Formatted {
+pub(super) struct Formatted {
     /// The text.
-    pub text: String,
+    text: String,
     /// Whether it differs from what was given.
-    pub changed: bool,
+    pub(super) changed: bool,
 }
 
 /// Formats the blueprint that the file named `file` holds.
-pub fn fmt(file: &str, bytes: &[u8]) -> Result<Formatted, Findings> {
+pub(super) fn canonical(file: &str, bytes: &[u8]) -> Result<Formatted, Findings> {
     let text = format(&read(file, bytes))?;
     let changed = text.as_bytes() != bytes;
     Ok(Formatted { text, changed })
@@ -25,15 +51,15 @@ mod tests {
 
     #[test]
     fn a_change_is_told_from_none() {
-        let first = fmt("a.yaml", b"name: a # why\napiVersion: castrum/v1\n").expect("a layout");
+        let first = canonical("a.yaml", b"name: a # why\napiVersion: castrum/v1\n").expect("a layout");
         assert_eq!(first.text, "apiVersion: castrum/v1\nname: a  # why\n");
         assert!(first.changed);
-        assert!(!fmt("a.yaml", first.text.as_bytes()).expect("a layout").changed);
+        assert!(!canonical("a.yaml", first.text.as_bytes()).expect("a layout").changed);
     }
 
     #[test]
     fn what_is_not_yaml_is_refused_with_its_place() {
-        let findings = fmt("a.yaml", b"name: [\n").expect_err("not YAML");
+        let findings = canonical("a.yaml", b"name: [\n").expect_err("not YAML");
         assert!(findings.render().starts_with("a.yaml:"), "{}", findings.render());
     }
 }

@@ -1,14 +1,39 @@
 //! `castrum init`: a commented blueprint to begin with. It is valid as it is written.
 
+use std::path::Path;
+
+use castrum_engine::ops::{self, Error, ErrorClass};
 use castrum_model::names::{ClusterName, SiteName};
+
+use crate::output::{note, print};
+use crate::{args, exit};
+
+/// `castrum init`.
+pub fn run(args: &args::Init) -> Result<u8, Error> {
+    let name: ClusterName = args.name.parse().map_err(|error| Error::of(ErrorClass::Usage, &error))?;
+    let text = template(&name, &args.provider).map_err(|error| Error::of(ErrorClass::Usage, &error))?;
+    if args.file == Path::new("-") {
+        print(&text);
+        return Ok(exit::SUCCESS);
+    }
+    let path = args.file.display();
+    if args.file.exists() {
+        return Err(
+            Error::new(ErrorClass::Other, format!("`{path}` exists already")).hint("name another file")
+        );
+    }
+    ops::write_blueprint(&args.file, &text)?;
+    note(&format!("wrote `{path}`; look through it, then `castrum plan {path}`\n"));
+    Ok(exit::SUCCESS)
+}
 
 /// A provider that cannot be meant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` cannot be the name of a provider")]
-pub struct NotAProvider(String);
+struct NotAProvider(String);
 
 /// A blueprint of the cluster `name` on `provider`.
-pub fn init(name: &ClusterName, provider: &str) -> Result<String, NotAProvider> {
+fn template(name: &ClusterName, provider: &str) -> Result<String, NotAProvider> {
     // Providers are named by the same rule as sites.
     if provider.parse::<SiteName>().is_err() {
         return Err(NotAProvider(provider.to_owned()));
@@ -55,13 +80,16 @@ sites:
 # The platform. Settings are by component, as in `settings: { prometheus: { retention: 7d } }`.
 stack: { name: swarm }
 
-# How long to wait, and how much to disturb at once. These are the defaults.
-limits:
+# How many agents may be updated at the same time. This is the default.
+rollout:
+  maxUnavailable: 10
+
+# How long to wait before a node is marked as failed. These are the defaults.
+timeouts:
   boot: 5m
-  settle: 3m
-  silence: 30s
+  ready: 3m
+  heartbeat: 30s
   drain: 5m
-  agentsAtOnce: 10
 
 # Who may log in as `castrum`, beside Castrum itself.
 access:
@@ -114,17 +142,17 @@ groups:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::fmt::fmt;
-    use crate::commands::validate::validate;
+    use crate::commands::fmt::canonical;
+    use crate::commands::validate::tests::validate;
 
     #[test]
     fn every_beginning_is_valid_and_canonical() {
         let name: ClusterName = "first".parse().expect("a name");
         for provider in ["local", "ssh", "sim", "aws"] {
-            let text = init(&name, provider).expect("a blueprint");
+            let text = template(&name, provider).expect("a blueprint");
             let verdict = validate("cluster.yaml", text.as_bytes());
             assert_eq!(verdict.findings.list, [], "{provider}");
-            assert!(!fmt("cluster.yaml", text.as_bytes()).expect("a layout").changed, "{provider}");
+            assert!(!canonical("cluster.yaml", text.as_bytes()).expect("a layout").changed, "{provider}");
             assert!(!text.contains('@') && text.contains("name: first\n"), "{text}");
             let blueprint = verdict.blueprint.expect("a blueprint");
             assert!(blueprint.sites.values().all(|site| site.provider == provider));
@@ -135,7 +163,7 @@ mod tests {
     #[test]
     fn what_is_commented_out_is_valid_too() {
         let name: ClusterName = "first".parse().expect("a name");
-        let text = init(&name, "local").expect("a blueprint");
+        let text = template(&name, "local").expect("a blueprint");
         let text = ["size:", "labels:", "disks:", "openPorts:"]
             .iter()
             .fold(text, |text, key| text.replace(&format!("# {key}"), key));
@@ -147,6 +175,6 @@ mod tests {
     #[test]
     fn a_provider_has_a_name() {
         let name: ClusterName = "first".parse().expect("a name");
-        assert!(init(&name, "x: {").is_err());
+        assert!(template(&name, "x: {").is_err());
     }
 }

@@ -1,8 +1,95 @@
-//! Commands that need nothing but a blueprint's text: each takes text and returns what is to be said.
-//!
-//! Reading files, writing to the terminal and exit codes are with the command line itself.
+//! The commands, one module per command or family. Each returns its exit code.
 
-pub mod explain;
-pub mod fmt;
-pub mod init;
-pub mod validate;
+mod apply;
+mod backup;
+mod destroy;
+mod explain;
+mod fmt;
+mod init;
+mod inspect;
+mod journal;
+mod keys;
+mod node;
+mod provider;
+mod repair;
+mod upgrade;
+mod validate;
+
+use std::path::Path;
+use std::str::FromStr;
+
+use castrum_engine::ops::{self, Context, Error, ErrorClass};
+use tokio::runtime::Runtime;
+
+use crate::args::{Cli, Command, Provider};
+use crate::exit;
+use crate::output::{note, print};
+
+/// Runs the command that was parsed.
+pub fn run(cli: &Cli) -> Result<u8, Error> {
+    let global = &cli.global;
+    match &cli.command {
+        Command::Init(args) => init::run(args),
+        Command::Validate(args) => validate::run(args, global),
+        Command::Fmt(args) => fmt::run(args),
+        Command::Explain(args) if args.path.as_deref() == Some("wait") => {
+            block_on(&args.blueprint.file, inspect::explain_waits(args, global))
+        }
+        Command::Explain(args) => explain::run(args, global),
+        Command::Graph(args) => block_on(&args.blueprint.file, inspect::graph(args, global)),
+        Command::Timeline(args) => journal::show_timeline(args, global),
+        Command::Completion { shell } => {
+            // `generate` panics on a write error, so it writes to a buffer.
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut crate::command(), "castrum", &mut script);
+            print(&String::from_utf8_lossy(&script));
+            Ok(exit::SUCCESS)
+        }
+        Command::Plan(args) => block_on(&args.blueprint.file, apply::plan(args, global)),
+        Command::Apply(args) => apply::apply(args, global),
+        Command::Scale(args) => block_on(&args.blueprint.file, apply::scale(args, global)),
+        Command::Upgrade(args) => block_on(&args.blueprint.file, upgrade::upgrade(args, global)),
+        Command::Rollback(args) => block_on(&args.blueprint.file, upgrade::rollback(args, global)),
+        Command::Destroy(args) => block_on(&args.blueprint.file, destroy::run(args, global)),
+        Command::Unlock(args) => repair::unlock(args),
+        Command::Forget(args) => block_on(&args.blueprint.file, async { repair::forget(args, global) }),
+        Command::Recover(args) => block_on(&args.blueprint.file, repair::recover(args, global)),
+        Command::Backup(args) => block_on(args.file(), backup::backup(args, global)),
+        Command::Restore(args) => block_on(&args.blueprint.file, backup::restore(args, global)),
+        Command::Keys(args) => block_on(args.file(), keys::keys(args, global)),
+        Command::AdminCert(args) => block_on(&args.blueprint.file, keys::admin_cert(args, global)),
+        Command::Status(args) => block_on(&args.blueprint.file, inspect::status(args, global)),
+        Command::Get(args) => block_on(&args.blueprint.file, inspect::get(args, global)),
+        Command::Preflight(args) => block_on(&args.blueprint.file, inspect::preflight(args, global)),
+        Command::WaitFor(args) => block_on(&args.blueprint.file, inspect::wait_for(args, global)),
+        Command::Events(args) => block_on(&args.blueprint.file, journal::events(args, global)),
+        Command::Node(args) => block_on(args.file(), node::run(args, global)),
+        Command::Provider(Provider::List) => run_on(ops::runtime_for_provider(None)?, provider::list(global)),
+        Command::Provider(Provider::Check(args)) => {
+            run_on(ops::runtime_for_provider(Some(&args.name))?, provider::check(args, global))
+        }
+    }
+}
+
+/// Runs an asynchronous command on the runtime that its blueprint needs.
+fn block_on(blueprint: &Path, command: impl Future<Output = Result<u8, Error>>) -> Result<u8, Error> {
+    run_on(ops::runtime_for_blueprint(blueprint)?, command)
+}
+
+fn run_on(runtime: Runtime, command: impl Future<Output = Result<u8, Error>>) -> Result<u8, Error> {
+    let result = runtime.block_on(command);
+    runtime.shutdown_background();
+    result
+}
+
+/// Loads a blueprint and prints its warnings.
+fn load(blueprint: &Path) -> Result<Context, Error> {
+    let context = Context::load(blueprint)?;
+    note(&context.warnings);
+    Ok(context)
+}
+
+/// Parses an argument, reporting a failure as a usage error.
+fn parse<T: FromStr<Err: std::error::Error>>(text: &str) -> Result<T, Error> {
+    text.parse().map_err(|error| Error::of(ErrorClass::Usage, &error))
+}

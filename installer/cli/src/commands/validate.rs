@@ -3,11 +3,29 @@
 use std::fmt::Write as _;
 
 use castrum_config::blueprint::Blueprint;
-use castrum_config::check::check;
-use castrum_config::document::{Findings, read};
+use castrum_config::document::Findings;
+use castrum_engine::ops::{Context, Error, ErrorClass};
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::Role;
 use serde_json::Value;
+
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::output::{note, print_json};
+
+/// `castrum validate`.
+pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
+    let verdict = match Context::validate(&args.file) {
+        Ok(context) => Verdict { blueprint: Some(context.blueprint), findings: context.findings },
+        Err(Error { findings: Some(findings), .. }) => Verdict { blueprint: None, findings: *findings },
+        Err(error) => return Err(error),
+    };
+    match global.output {
+        Format::Table => note(&verdict.render()),
+        format => print_json(&verdict.to_json(), format),
+    }
+    Ok(if verdict.is_valid() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
+}
 
 /// What there is to say about a blueprint.
 #[derive(Debug, Clone, PartialEq)]
@@ -18,22 +36,14 @@ pub struct Verdict {
     pub findings: Findings,
 }
 
-/// Checks the blueprint that the file named `file` holds.
-pub fn validate(file: &str, bytes: &[u8]) -> Verdict {
-    match check(&read(file, bytes)) {
-        Ok(checked) => Verdict { blueprint: Some(checked.blueprint), findings: checked.warnings },
-        Err(findings) => Verdict { blueprint: None, findings },
-    }
-}
-
 impl Verdict {
     /// Whether the blueprint can be used.
-    pub fn is_valid(&self) -> bool {
+    fn is_valid(&self) -> bool {
         self.blueprint.is_some()
     }
 
     /// The findings and a last line, for people.
-    pub fn render(&self) -> String {
+    fn render(&self) -> String {
         let mut out = self.findings.render();
         let Some(blueprint) = &self.blueprint else {
             let _ = writeln!(out, "{}", self.findings);
@@ -48,7 +58,7 @@ impl Verdict {
     }
 
     /// The same for programs.
-    pub fn to_json(&self) -> Value {
+    fn to_json(&self) -> Value {
         self.findings.to_json()
     }
 }
@@ -69,14 +79,25 @@ fn contents(blueprint: &Blueprint) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs::File;
     use std::path::Path;
 
     use castrum_config::document::BYTES_LIMIT;
-    use castrum_engine::project::read_blueprint;
+    use castrum_engine::state::read_blueprint;
+
+    use castrum_config::check::check;
+    use castrum_config::document::read;
 
     use super::*;
+
+    /// Checks the blueprint that the file named `file` holds.
+    pub(crate) fn validate(file: &str, bytes: &[u8]) -> Verdict {
+        match check(&read(file, bytes)) {
+            Ok(checked) => Verdict { blueprint: Some(checked.blueprint), findings: checked.warnings },
+            Err(findings) => Verdict { blueprint: None, findings },
+        }
+    }
 
     const GOOD: &str = include_str!("../../../../blueprints/examples/local.yaml");
 

@@ -26,7 +26,7 @@ pub(crate) fn log_of<'a>(world: &World<'a>, blocked: &'a Blocked) -> Option<Log<
         Gate::Checks { component } => (component, &status.components.get(component)?.log),
         Gate::FellBack { .. } => {
             let rollback = status.fell_back.as_ref()?;
-            (rollback.failed.as_ref()?, &rollback.log)
+            (rollback.why.component()?, &rollback.log)
         }
         _ => return None,
     };

@@ -1,34 +1,35 @@
-//! What people and programs read: pure functions from what is known to text, JSON and drawings.
+//! Renders cluster state and events as text, JSON and diagrams.
 //!
-//! Nothing here looks at the world: width, colour and time are arguments, and only [`screen`] holds something to write
-//! to. Whatever a node or a place said goes through [`style::clean`] first, so that it cannot speak to the terminal.
+//! Views are pure functions: width, colour and time are arguments, and only [`progress`] writes output. Text from nodes
+//! and providers passes through [`castrum_engine::text::clean`], so it cannot send escape sequences to the terminal.
 
-pub mod backup_view;
-pub mod change_view;
-pub mod events_view;
-mod facts;
-pub mod finish_view;
-pub mod get_view;
-pub mod graph_view;
-pub mod keys_view;
+pub mod approval;
+pub mod backup;
+mod blocked;
+pub mod changes;
+pub mod condition;
+pub mod disruption;
+pub mod events;
+pub mod explain_wait;
+pub mod get;
+pub mod graph;
+mod health;
+pub mod keys;
 mod logs;
 mod names;
-pub mod plan_view;
-pub mod preflight_view;
-pub mod proof_view;
-pub mod provider_view;
-pub mod recover_view;
-pub mod restore_view;
-pub mod screen;
-pub mod status_view;
+pub mod plan;
+pub mod preflight;
+pub mod progress;
+pub mod provider;
+pub mod recover;
+pub mod restore;
+pub mod run_summary;
+pub mod status;
 pub mod style;
 mod table;
 #[cfg(test)]
 mod tests;
-pub mod timeline_view;
-pub mod wait_gate;
-pub mod wait_view;
-mod waits;
+pub mod timeline;
 
 use castrum_config::stack::Stack;
 use castrum_model::names::Timestamp;

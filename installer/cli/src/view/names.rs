@@ -36,15 +36,3 @@ pub(crate) fn ranges<'a>(names: impl IntoIterator<Item = &'a str>, most: usize) 
     }
     words.join(", ")
 }
-
-/// The node that a step's id, a debt's subject or a wait's subject is about, if it looks like one:
-/// `enroll NODE`, `publish NODE@7`, `etcd on NODE`, `ensure SITE/machine/NODE`, `NODE`.
-pub(crate) fn node_in(subject: &str) -> Option<&str> {
-    let (head, last) = subject.rsplit_once(' ').unwrap_or(("", subject));
-    let node = match last.rsplit_once('/') {
-        Some((place, name)) => place.ends_with("/machine").then_some(name)?,
-        None => last.split('@').next().unwrap_or(last),
-    };
-    // Every node is named by its group and a number; nothing else that steps are about is.
-    (head != "found" && natural(node).1 > 0).then_some(node)
-}

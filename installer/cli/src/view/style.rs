@@ -1,4 +1,6 @@
-//! The few means by which all views look alike: tones, lengths of time, sizes, and text that is safe to show.
+//! Shared formatting: colours, wrapping, durations, sizes and terminal-safe JSON.
+//!
+//! Durations and sizes are formatted here: `jiff` has no "two largest units" format, and `bytesize` would save ten lines.
 
 use std::fmt::Write as _;
 
@@ -6,6 +8,7 @@ use castrum_engine::text::{clean, is_hostile};
 use castrum_model::names::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
+use unicode_width::UnicodeWidthStr as _;
 
 /// How a piece of text is meant; without colour the text alone says it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,36 +37,14 @@ pub(crate) fn paint(color: bool, tone: Tone, text: &str) -> String {
     format!("\u{1b}[{code}m{text}\u{1b}[0m")
 }
 
-/// How many columns a character takes.
-fn columns(char: char) -> usize {
-    match char {
-        '\u{300}'..='\u{36f}' => 0,
-        '\u{1100}'..='\u{115f}'
-        | '\u{2e80}'..='\u{a4cf}'
-        | '\u{ac00}'..='\u{d7a3}'
-        | '\u{f900}'..='\u{faff}'
-        | '\u{fe30}'..='\u{fe6f}'
-        | '\u{ff00}'..='\u{ff60}'
-        | '\u{ffe0}'..='\u{ffe6}'
-        | '\u{1f300}'..='\u{1faff}'
-        | '\u{20000}'..='\u{3fffd}' => 2,
-        _ => 1,
-    }
-}
-
-/// How many columns a text without colour takes.
-pub(crate) fn width_of(text: &str) -> usize {
-    text.chars().map(columns).sum()
-}
-
 /// `text` shortened to `width` columns by dropping whole words, marked with `…`. A width of 0 keeps everything.
 pub(crate) fn fit(text: &str, width: usize) -> String {
-    if width == 0 || width_of(text) <= width {
+    if width == 0 || text.width() <= width {
         return text.to_owned();
     }
     let mut out = String::new();
     for word in words(text) {
-        if width_of(&out) + width_of(word) + 2 > width {
+        if out.width() + word.width() + 2 > width {
             break;
         }
         out.push_str(word);
@@ -87,14 +68,14 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 /// A word that is longer than a line overflows it.
 pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
     let room = width.max(indent + 20);
-    if width == 0 || width_of(text) <= width {
+    if width == 0 || text.width() <= width {
         return text.to_owned();
     }
     let trimmed = text.trim_start();
     let lead = text.len() - trimmed.len();
     let (mut out, mut used) = (" ".repeat(lead), lead);
     for (at, word) in words(trimmed).enumerate() {
-        let size = width_of(word);
+        let size = word.width();
         if at > 0 && used + 1 + size > room {
             out.truncate(out.trim_end().len());
             out.push('\n');

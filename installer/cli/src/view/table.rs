@@ -1,9 +1,12 @@
-//! Tables with aligned columns. Cells are never truncated: a narrow terminal drops optional columns, then wraps.
+//! Borderless tables. Cells are never truncated: a narrow terminal drops optional columns, then wraps.
+//!
+//! `comfy-table` aligns the plain text. Colour is added afterwards, because its own styling would require `crossterm`.
 
 use castrum_engine::text::clean;
+use comfy_table::{ColumnConstraint, presets};
 
 use super::Opts;
-use super::style::{Text, Tone, paint, width_of};
+use super::style::{Tone, paint};
 
 /// One field of a table.
 #[derive(Debug, Clone)]
@@ -33,7 +36,7 @@ pub(crate) struct Table {
 }
 
 /// The space between two columns.
-const GAP: usize = 2;
+const GAP: u16 = 2;
 
 impl Table {
     pub(crate) fn new(heads: &[&'static str]) -> Self {
@@ -55,51 +58,43 @@ impl Table {
     }
 
     pub(crate) fn render(&self, opts: &Opts) -> String {
-        let natural = self.natural();
+        let header: Vec<Cell> = self.heads.iter().map(|head| toned(Tone::Dim, head)).collect();
+        let rows = || std::iter::once(&header).chain(&self.rows);
+        let mut table = comfy_table::Table::new();
+        table.load_style(presets::NOTHING).add_rows(rows().map(|row| row.iter().map(|cell| &cell.text)));
+        let widths = table.column_max_content_widths();
         let mut shown: Vec<usize> = (0..self.heads.len()).collect();
         for head in &self.spare {
-            if opts.width == 0 || needed_width(&natural, &shown) <= opts.width {
-                break;
-            }
-            shown.retain(|at| self.heads[*at] != *head);
-        }
-        let widths: Vec<usize> = shown.iter().map(|at| natural[*at]).collect();
-        let mut text = Text::default();
-        let heads: Vec<Cell> = self.heads.iter().map(|head| toned(Tone::Dim, head)).collect();
-        for row in std::iter::once(&heads).chain(&self.rows) {
-            let cells: Vec<&Cell> = shown.iter().filter_map(|at| row.get(*at)).collect();
-            text.line(&line(&cells, &widths, opts.color));
-        }
-        text.0
-    }
-
-    /// How wide each column would be.
-    fn natural(&self) -> Vec<usize> {
-        let mut widths: Vec<usize> = self.heads.iter().map(|head| width_of(head)).collect();
-        for row in &self.rows {
-            for (width, cell) in widths.iter_mut().zip(row) {
-                *width = (*width).max(width_of(&cell.text));
+            if opts.width > 0 && needed_width(&widths, &shown) > opts.width {
+                shown.retain(|at| self.heads[*at] != *head);
             }
         }
-        widths
+        for column in table.column_iter_mut() {
+            column.set_padding((0, GAP));
+            if !shown.contains(&column.index) {
+                column.set_constraint(ColumnConstraint::Hidden);
+            }
+        }
+        let mut out = String::new();
+        for (line, row) in table.lines().zip(rows()) {
+            // The padding after the last cell is dropped.
+            let mut rest = line.as_str();
+            for cell in shown.iter().filter_map(|at| row.get(*at)) {
+                let (padding, after) = rest.split_once(&cell.text).unwrap_or_default();
+                out.push_str(padding);
+                out.push_str(&paint(opts.color, cell.tone, &cell.text));
+                rest = after;
+            }
+            out.push('\n');
+        }
+        out
     }
 }
 
 /// The width reserved for the last column. It holds messages of any length, which the terminal wraps.
-const LAST_COLUMN: usize = 10;
+const LAST_COLUMN: u16 = 10;
 
-fn needed_width(natural: &[usize], shown: &[usize]) -> usize {
+fn needed_width(widths: &[u16], shown: &[usize]) -> usize {
     let Some((last, others)) = shown.split_last() else { return 0 };
-    others.iter().map(|at| natural[*at] + GAP).sum::<usize>() + natural[*last].min(LAST_COLUMN)
-}
-
-fn line(row: &[&Cell], widths: &[usize], color: bool) -> String {
-    let mut out = String::new();
-    for (at, (cell, width)) in row.iter().zip(widths).enumerate() {
-        out.push_str(&paint(color, cell.tone, &cell.text));
-        if at + 1 < row.len() {
-            out.push_str(&" ".repeat(width.saturating_sub(width_of(&cell.text)) + GAP));
-        }
-    }
-    out
+    others.iter().map(|at| widths[*at] + GAP).chain([widths[*last].min(LAST_COLUMN)]).map(usize::from).sum()
 }

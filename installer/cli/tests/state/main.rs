@@ -39,7 +39,7 @@ fn two_checkouts_are_one_cluster_with_one_lock_file_keyring_and_journal() {
     assert!(!ben.path("castrum.lock").exists(), "a plan writes nothing");
     ben.run(&APPLY).assert(0, &["everything is healthy"]);
     assert_eq!(ada.lock(), ben.lock());
-    assert!(ada.lock().contains("\"founders\": {\n    \"overlay\""), "{}", ada.lock());
+    assert!(ada.lock().contains("\"bootstrap_nodes\": {\n      \"overlay\""), "{}", ada.lock());
     let events = ben.run(&["events", "--all", "-o", "json"]).assert(0, &[]).out;
     assert_eq!(events.matches("run-started").count(), 2, "{events}");
     assert!(ben.run(&["timeline"]).assert(0, &[]).out.contains("masters-1"));
@@ -183,7 +183,7 @@ fn a_place_that_cannot_be_used_is_no_empty_one() {
     }
     let peer = Peer::start();
     let endpoint = format!("endpoint: \"http://127.0.0.1:{}\"", peer.port);
-    let elsewhere = Team::new(&format!("place: \"s3://nowhere/small\", {endpoint}"));
+    let elsewhere = Team::new(&format!("url: \"s3://nowhere/small\", {endpoint}"));
     elsewhere
         .checkout("ada")
         .run(&["status"])
@@ -205,7 +205,7 @@ fn two_histories_are_refused_and_a_checkout_that_is_behind_is_brought_up() {
 
     // A lock file that nobody ever pinned, and one of another cluster.
     let mut other: serde_json::Value = serde_json::from_str(&newest).expect("JSON");
-    other["founders"]["swarm"] = "masters-9".into();
+    other["state"]["bootstrap_nodes"]["swarm"] = "masters-9".into();
     let cases = [
         (other.to_string(), 13, ["are not of one history", "move `./castrum.lock` away"]),
         (oldest.replace("small", "other"), 24, ["belongs to the cluster `other`", "cannot be renamed"]),

@@ -25,7 +25,7 @@ impl Team {
     /// A team with leases of so many seconds at the peer.
     pub fn at(port: u16, lease: u32) -> Self {
         Self::new(&format!(
-            "place: \"s3://clusters/small\", endpoint: \"http://127.0.0.1:{port}\", lease: {lease}s"
+            "url: \"s3://clusters/small\", endpoint: \"http://127.0.0.1:{port}\", lease: {lease}s"
         ))
     }
 

@@ -1,15 +1,15 @@
 //! Why a backup was not taken, or is none.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use castrum_config::render::RenderError;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_provider::Failure;
 use castrum_transport::SshError;
 
-use crate::keyring::SealedError;
-use crate::project::StateError;
+use crate::keyring::KeyringError;
+use crate::state::StateError;
 
 /// Why a backup was not taken, or is none.
 #[derive(Debug, thiserror::Error)]
@@ -96,9 +96,18 @@ pub enum BackupError {
         /// Why.
         source: io::Error,
     },
-    /// It cannot be sealed or opened.
+    /// The file is not a backup.
+    #[error("`{}` is no backup", .0.display())]
+    NotABackup(PathBuf),
+    /// The file fails authentication.
+    #[error("`{}` was altered or cut off", .0.display())]
+    Altered(PathBuf),
+    /// None of the available keys decrypts the file.
+    #[error("`{}` is sealed with another key or passphrase", .0.display())]
+    WrongKey(PathBuf),
+    /// The key is not available, or the file has another format version.
     #[error(transparent)]
-    Sealed(Box<SealedError>),
+    Keyring(Box<KeyringError>),
     /// The place of the state cannot be used.
     #[error(transparent)]
     State(#[from] StateError),
@@ -107,13 +116,31 @@ pub enum BackupError {
     Render(#[from] RenderError),
 }
 
-impl From<SealedError> for BackupError {
-    fn from(error: SealedError) -> Self {
-        Self::Sealed(Box::new(error))
+impl From<KeyringError> for BackupError {
+    fn from(error: KeyringError) -> Self {
+        Self::Keyring(Box::new(error))
     }
 }
 
 impl BackupError {
+    /// Converts an I/O error on `path`, for `map_err`.
+    pub(super) fn file(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
+        let path = path.to_owned();
+        move |source| Self::File { path, source }
+    }
+
+    /// Converts an error that is about a backup file and not about the keyring.
+    pub(super) fn decrypting(error: KeyringError) -> Self {
+        match error {
+            KeyringError::NotAKeyring { path } => Self::NotABackup(path),
+            KeyringError::Altered { path } | KeyringError::Truncated { path } => Self::Altered(path),
+            KeyringError::WrongPassphrase { path } | KeyringError::WrongSealingKey { path, .. } => {
+                Self::WrongKey(path)
+            }
+            other => other.into(),
+        }
+    }
+
     /// What a person can do about it, if there is anything.
     pub fn remedy(&self) -> Option<String> {
         Some(match self {
@@ -134,7 +161,12 @@ impl BackupError {
             Self::File { path, .. } => {
                 format!("check the permissions of `{}` and the space on its disk", path.display())
             }
-            Self::Sealed(error) => error.remedy(),
+            Self::NotABackup(_) => "name a backup that `castrum backup list` shows, or its file".to_owned(),
+            Self::Altered(_) => "use another backup, or another copy of this one: nothing of it is used".to_owned(),
+            Self::WrongKey(_) => {
+                "set the passphrase that it was sealed with, or bring back the key in `~/.config/castrum/keys/`".to_owned()
+            }
+            Self::Keyring(error) => error.remedy(),
             Self::State(error) => error.remedy(),
             Self::Render(_) => return None,
         })

@@ -9,7 +9,7 @@ use castrum_provider::News;
 
 use super::Shared;
 use crate::keyring::EnrolError;
-use crate::trust::chain;
+use crate::text::chain;
 
 /// Decides about each request. A node whose keyring entry cannot be read just now is left to ask again.
 pub(super) async fn decide(shared: &Arc<Shared>, requests: Vec<JoinRequest>) -> Vec<JoinDecision> {

@@ -19,7 +19,8 @@ use castrum_transport::{Limits, Session, Stdin};
 
 use super::Shared;
 use super::login::classify;
-use crate::trust::{Boot, denied};
+use crate::keyring::trust::Boot;
+use crate::text::denied;
 
 pub(super) const COMMAND: Duration = Duration::from_mins(1);
 const UPLOAD: Duration = Duration::from_mins(10);

@@ -21,8 +21,8 @@ use castrum_transport::{
 };
 
 use super::Shared;
-use crate::link::{Direct, MasterClient};
-use crate::trust::{chain, denied};
+use crate::client::{Direct, MasterClient};
+use crate::text::{chain, denied};
 
 const CONNECT: Duration = Duration::from_secs(10);
 /// An agent that runs answers at once.

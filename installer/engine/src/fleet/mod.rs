@@ -1,13 +1,15 @@
 //! Real nodes: SSH to bring the agent and fill depots, the agents' own API for everything else.
 
 mod admit;
-mod contact;
+mod connection;
+mod decommission;
 mod enroll;
-mod fill;
-mod leave;
+pub mod identify;
 mod login;
+mod manifest_sync;
 mod readmit;
-mod spread;
+pub mod shell;
+mod upload;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,13 +24,14 @@ use castrum_provider_ssh::SshOptions;
 use castrum_transport::Session;
 use tokio::sync::{Mutex as AsyncMutex, mpsc};
 
-use crate::backup::Snapshots;
-use crate::link::ClientTls;
-use crate::trust::{Trust, denied};
-use contact::{Contact, Line};
+use crate::backup::{Snapshots, SshAccess};
+use crate::client::ClientTls;
+use crate::keyring::trust::Trust;
+use crate::text::denied;
+use connection::{Contact, Line};
+pub use manifest_sync::HandOn;
+use manifest_sync::Spread;
 pub use readmit::Held;
-pub use spread::HandOn;
-use spread::Spread;
 
 /// The nodes of a real cluster.
 pub struct RealFleet {
@@ -122,9 +125,11 @@ impl RealFleet {
             self.shared.remember(reach);
         }
     }
+}
 
-    /// An SSH session to a node, for a person or a command of one.
-    pub async fn session(&self, reach: &Reach) -> Result<Session, Failure> {
+#[async_trait]
+impl SshAccess for RealFleet {
+    async fn session(&self, reach: &Reach) -> Result<Session, Failure> {
         self.shared.session(reach).await
     }
 }
@@ -152,7 +157,7 @@ impl Fleet for RealFleet {
         for tried in tries {
             tried.await;
         }
-        spread::hand_on(&self.shared, self.lines(), &self.hand_on).await;
+        manifest_sync::hand_on(&self.shared, self.lines(), &self.hand_on).await;
     }
 
     async fn enroll(&self, enrollment: &Enrollment) -> Result<(), Failure> {
@@ -173,16 +178,16 @@ impl Fleet for RealFleet {
         blobs: &[Blob],
         sent: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<(), Failure> {
-        fill::fill(&self.shared, node, blobs, sent).await
+        upload::fill(&self.shared, node, blobs, sent).await
     }
 
     async fn publish(&self, manifests: &[Publication]) -> Result<BTreeMap<NodeName, String>, Failure> {
         let signed = self.shared.trust.sign(manifests).map_err(|error| denied(&error))?;
-        contact::publish(&self.shared, self.lines(), &signed).await
+        connection::publish(&self.shared, self.lines(), &signed).await
     }
 
     async fn leave(&self, node: &NodeName, leave: Leave) -> Result<Left, Failure> {
-        leave::leave(self.lines(), node, leave).await
+        decommission::leave(self.lines(), node, leave).await
     }
 
     async fn news(&self) -> Vec<News> {

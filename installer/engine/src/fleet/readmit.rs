@@ -18,7 +18,8 @@ use castrum_provider::{Enrollment, Failure, FailureClass};
 
 use super::Shared;
 use super::enroll::{COMMAND, Node};
-use crate::trust::{Boot, denied};
+use crate::keyring::trust::Boot;
+use crate::text::denied;
 
 /// What a node held when it was asked, and under which incarnation it joined.
 #[derive(Debug, Clone)]

@@ -206,17 +206,7 @@ impl NodeKey {
             return Err(IssueError::RequestTooLarge(request.len()));
         }
         let request = CertificateSigningRequestDer::from(request);
-        Self::checked(&CertificateSigningRequestParams::from_der(&request).map_err(IssueError::Request)?)
-    }
-
-    pub(super) fn from_pem(request: &str) -> Result<Self, IssueError> {
-        if request.len() > MAX_REQUEST {
-            return Err(IssueError::RequestTooLarge(request.len()));
-        }
-        Self::checked(&CertificateSigningRequestParams::from_pem(request).map_err(IssueError::Request)?)
-    }
-
-    fn checked(request: &CertificateSigningRequestParams) -> Result<Self, IssueError> {
+        let request = CertificateSigningRequestParams::from_der(&request).map_err(IssueError::Request)?;
         Self::from_spki(&request.public_key.subject_public_key_info())
     }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use castrum_model::names::{ClusterId, NodeName};
 use castrum_model::trust::TrustError;
 
-use crate::project::StateError;
+use crate::state::StateError;
 
 /// Making keys or certificates failed.
 #[derive(Debug, thiserror::Error)]
@@ -192,6 +192,12 @@ pub enum KeyringError {
         /// The latest that we can read.
         known: u64,
     },
+    /// The file has format version 1, which was not an age file.
+    #[error("{} has the encryption format of an older Castrum, which this version cannot read", path.display())]
+    OldFormat {
+        /// The keyring or backup.
+        path: PathBuf,
+    },
     /// The file belongs to another cluster.
     #[error("{} is the keyring of cluster {found}, not of {wanted}", path.display())]
     OtherCluster {
@@ -263,6 +269,9 @@ pub enum KeyringError {
     /// An empty passphrase protects nothing.
     #[error("the passphrase for the keyring is empty")]
     EmptyPassphrase,
+    /// age accepts only text as a passphrase.
+    #[error("the passphrase for the keyring is not valid UTF-8")]
+    PassphraseNotUtf8,
     /// Neither `XDG_CONFIG_HOME` nor `HOME` says where the sealing key is.
     #[error("no folder for the sealing key: neither XDG_CONFIG_HOME nor HOME is an absolute path")]
     NoConfigFolder,
@@ -272,15 +281,6 @@ pub enum KeyringError {
         /// Which.
         path: PathBuf,
     },
-    /// The first line of the file could not be made.
-    #[error("cannot describe how the keyring is sealed")]
-    Header(#[source] serde_json::Error),
-    /// The cipher refused.
-    #[error("cannot seal the keyring")]
-    Seal,
-    /// The system gave no random bytes.
-    #[error("cannot draw random bytes")]
-    Random,
     /// The place of the project's state cannot be used.
     #[error("cannot use the keyring in the place of the state")]
     State(#[from] StateError),
@@ -319,7 +319,12 @@ impl KeyringError {
             Self::Exposed { path, .. } => format!("run `chmod 600 {}`, and ask who has read it", path.display()),
             Self::EmptyPassphrase => "give a passphrase, or unset CASTRUM_KEYRING_PASSPHRASE to use a key file".into(),
             Self::NoConfigFolder => "set HOME, or XDG_CONFIG_HOME, to an absolute path".into(),
-            Self::Random | Self::Seal | Self::Header(_) => "check that getrandom(2) works on this machine".into(),
+            Self::PassphraseNotUtf8 => "use a passphrase that is UTF-8 text".into(),
+            Self::OldFormat { .. } => {
+                "use the Castrum that wrote it; or move the keyring and its file in `~/.config/castrum/keys/` away, run `castrum recover`, \
+                 and take new backups"
+                    .into()
+            }
             Self::Keys(IssueError::Clock(_)) => "set the clock of this machine".into(),
             Self::Keys(IssueError::RotationUnderWay) => "`castrum apply` takes it to its end; `castrum keys` shows how far it is".into(),
             Self::Keys(IssueError::NotReissued(_)) => "run `castrum apply` again, which signs its certificate anew".into(),

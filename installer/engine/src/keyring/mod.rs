@@ -2,18 +2,18 @@
 //!
 //! It holds the cluster's CA, the key that signs manifests, the key that join tokens are derived from, the SSH key that
 //! opens nodes, and the record of which key pair joined as which node. [`Keyring`] is the opened thing in memory,
-//! [`KeyringFile`] the one file that it rests in, sealed. Time and chance are arguments.
+//! [`KeyringFile`] the encrypted file that stores it.
 
 mod certificate;
 mod contents;
-mod enrol;
+pub mod encryption;
+mod enrollment;
 mod error;
 mod file;
-mod rest;
 mod rotation;
-mod seal;
 mod secret;
-mod stream;
+mod storage;
+pub mod trust;
 mod unlock;
 
 #[cfg(test)]
@@ -33,13 +33,12 @@ use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
 pub use certificate::{InstallerIdentity, IssuedCertificate, NodeIdentity};
-pub use enrol::{EnrolledKey, Enrolment};
+pub use enrollment::{EnrolledKey, Enrolment};
 pub use error::{EnrolError, IssueError, KeyringError};
 pub use file::KeyringFile;
-pub use rest::{InFile, Rest};
 pub use rotation::{KeyFact, KeyUse};
-pub use stream::{Opener, SealedError, Sealer, read_about};
-pub use unlock::{PASSPHRASE_ENV, PASSPHRASE_FILE_ENV, Passphrase, Unlock};
+pub use storage::{Storage, storage_of};
+pub use unlock::{Passphrase, Unlock};
 
 use contents::{Contents, NextKeys, Rotation};
 use secret::Secret;

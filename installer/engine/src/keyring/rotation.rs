@@ -198,22 +198,26 @@ impl Keyring {
     }
 
     fn facts(&self) -> Result<Vec<(KeyFact, Vec<u8>)>, IssueError> {
-        let fact = |usage, der: &Vec<u8>, (verify_key, ssh): (VerifyingKey, Option<&Secret>)| {
+        let fact = |usage, der: &Vec<u8>, verify_key: VerifyingKey, ssh: Option<&Secret>| {
             let (authority, validity) = (Digest::of(der), Validity::of_der(der));
             let verify_key = Some(STANDARD.encode(verify_key.as_bytes()));
             let login = ssh.map(|seed| self.public_line_of(seed)).transpose()?;
             Ok::<_, IssueError>((KeyFact { usage, authority, validity, verify_key, login }, der.clone()))
         };
-        let own = (verifying_key(&self.signer), Some(&self.contents.ssh_seed));
-        let mut facts = vec![fact(KeyUse::Signs, &self.contents.ca_certificate, own)?];
+        let mut facts = vec![fact(
+            KeyUse::Signs,
+            &self.contents.ca_certificate,
+            self.verifying_key(),
+            Some(&self.contents.ssh_seed),
+        )?];
         match &self.contents.rotation {
             None => {}
             Some(Rotation::Overlap { next, next_ssh, .. }) => {
                 let verify = verifying_key(&signer(&next.signing_key)?);
-                facts.push(fact(KeyUse::Next, &next.ca_certificate, (verify, next_ssh.as_ref()))?);
+                facts.push(fact(KeyUse::Next, &next.ca_certificate, verify, next_ssh.as_ref())?);
             }
             Some(Rotation::Reissue { former_ca, former_verify, former_ssh, .. }) => {
-                facts.push(fact(KeyUse::Former, former_ca, (*former_verify, former_ssh.as_ref()))?);
+                facts.push(fact(KeyUse::Former, former_ca, *former_verify, former_ssh.as_ref())?);
             }
         }
         Ok(facts)

@@ -1,27 +1,28 @@
-//! What opens the keyring file: a passphrase, or a random key that rests outside the working folder.
+//! The secret that unlocks the keyring and backups: a passphrase, or an age identity file outside the project.
 
 use std::ffi::OsString;
 use std::fmt;
 use std::fs::{DirBuilder, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use age::secrecy::SecretString;
+use castrum_artifacts::atomic;
 use castrum_model::names::ClusterId;
-use ring::rand::SecureRandom;
-use tempfile::{NamedTempFile, PersistError};
+use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
 use super::KeyringError;
+use super::encryption::EncryptionKey;
 
 /// The environment variable with the passphrase itself.
-pub const PASSPHRASE_ENV: &str = "CASTRUM_KEYRING_PASSPHRASE";
+pub(super) const PASSPHRASE_ENV: &str = "CASTRUM_KEYRING_PASSPHRASE";
 
 /// The environment variable with the path of a file that holds the passphrase.
-pub const PASSPHRASE_FILE_ENV: &str = "CASTRUM_KEYRING_PASSPHRASE_FILE";
+pub(super) const PASSPHRASE_FILE_ENV: &str = "CASTRUM_KEYRING_PASSPHRASE_FILE";
 
 /// The environment variables with the next passphrase, as [`Unlock::next_from_env`] asks for it.
 const NEXT: [(&str, &str); 2] = [
@@ -29,7 +30,7 @@ const NEXT: [(&str, &str); 2] = [
     (PASSPHRASE_FILE_ENV, "CASTRUM_KEYRING_NEW_PASSPHRASE_FILE"),
 ];
 
-/// The environment variables with a passphrase that backups were sealed with before, as [`Unlock::former_from_env`] asks for it.
+/// The environment variables with a passphrase that backups were sealed with before, as [`Unlock::for_backups`] asks for it.
 const FORMER: [(&str, &str); 2] =
     [(PASSPHRASE_ENV, "CASTRUM_BACKUP_PASSPHRASE"), (PASSPHRASE_FILE_ENV, "CASTRUM_BACKUP_PASSPHRASE_FILE")];
 
@@ -37,7 +38,11 @@ const FORMER: [(&str, &str); 2] =
 const MAX_SECRET_FILE: usize = 64 * 1024;
 
 /// A passphrase; it cannot be printed.
-pub struct Passphrase(Zeroizing<Vec<u8>>);
+pub struct Passphrase {
+    pub(super) text: SecretString,
+    /// The key that was last unlocked or created. It saves running scrypt again.
+    cached: Mutex<Option<EncryptionKey>>,
+}
 
 impl Passphrase {
     /// Takes the bytes; one line end after them does not belong to the passphrase.
@@ -49,11 +54,24 @@ impl Passphrase {
                 bytes.pop();
             }
         }
-        if bytes.is_empty() { Err(KeyringError::EmptyPassphrase) } else { Ok(Self(bytes)) }
+        match str::from_utf8(&bytes) {
+            Ok("") => Err(KeyringError::EmptyPassphrase),
+            Ok(text) => Ok(Self { text: text.into(), cached: Mutex::new(None) }),
+            Err(_) => Err(KeyringError::PassphraseNotUtf8),
+        }
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
-        &self.0
+    fn new_key(&self) -> EncryptionKey {
+        let key = EncryptionKey::generate_wrapped(&self.text);
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner).insert(key).clone()
+    }
+
+    fn unwrap_key(&self, wrapped: &str, path: &Path) -> Result<EncryptionKey, KeyringError> {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*cached {
+            Some(key) if key.wrapped.as_deref() == Some(wrapped) => Ok(key.clone()),
+            _ => Ok(cached.insert(EncryptionKey::from_wrapped(wrapped, &self.text, path)?).clone()),
+        }
     }
 }
 
@@ -68,7 +86,7 @@ impl fmt::Debug for Passphrase {
 pub enum Unlock {
     /// With a passphrase.
     Passphrase(Passphrase),
-    /// With the random key in this file, which is made together with the keyring.
+    /// With an age identity file, newest key first. The file is created together with the keyring.
     KeyFile(PathBuf),
 }
 
@@ -103,16 +121,19 @@ impl Unlock {
         Self::from_other_env(cluster, env, &NEXT)
     }
 
-    /// What may open what was sealed otherwise before: the passphrase in `CASTRUM_BACKUP_PASSPHRASE`, or in the file that
-    /// `CASTRUM_BACKUP_PASSPHRASE_FILE` names, and the keys of this cluster.
-    pub fn former_from_env(
+    /// Everything that may unlock a backup, in the order to try: what unlocks the keyring now, the passphrase in
+    /// `CASTRUM_BACKUP_PASSPHRASE` or `CASTRUM_BACKUP_PASSPHRASE_FILE`, and the cluster's key file.
+    pub fn for_backups(
         cluster: &ClusterId,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Vec<Self>, KeyringError> {
-        let is_named = FORMER.iter().any(|(_, former)| env(former).is_some());
-        let named = is_named.then(|| Self::from_other_env(cluster, env, &FORMER)).transpose()?;
+        let mut unlocks = vec![Self::from_env(cluster, env)?];
+        if FORMER.iter().any(|(_, former)| env(former).is_some()) {
+            unlocks.push(Self::from_other_env(cluster, env, &FORMER)?);
+        }
         let without = |name: &str| env(name).filter(|_| FORMER.iter().all(|(now, _)| *now != name));
-        Ok(named.into_iter().chain(Self::from_env(cluster, &without).ok()).collect())
+        unlocks.extend(Self::from_env(cluster, &without).ok());
+        Ok(unlocks)
     }
 
     fn from_other_env(
@@ -124,82 +145,88 @@ impl Unlock {
             env(names.iter().find(|(now, _)| *now == name).map_or(name, |it| it.1))
         })
     }
-}
 
-type Key = Zeroizing<[u8; 32]>;
-
-/// The keys in `path`, one a line and at least one: the newest first, then those that open what was sealed before.
-pub(super) fn read_keys(path: &Path) -> Result<Vec<Key>, KeyringError> {
-    let key = || path.to_path_buf();
-    let text = match read_private(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(KeyringError::SealingKeyMissing { key: key() });
+    /// The keys that may decrypt the file at `path`, whose header has the passphrase-encrypted key `wrapped` or none.
+    pub(super) fn keys(
+        &self,
+        wrapped: Option<&str>,
+        path: &Path,
+    ) -> Result<Vec<EncryptionKey>, KeyringError> {
+        match (self, wrapped) {
+            (Self::Passphrase(passphrase), Some(wrapped)) => Ok(vec![passphrase.unwrap_key(wrapped, path)?]),
+            (Self::KeyFile(key_file), None) => parse_keys(key_file, &read_key_file(key_file)?),
+            (Self::KeyFile(_), Some(_)) => Err(KeyringError::NeedsPassphrase { path: path.to_owned() }),
+            (Self::Passphrase(_), None) => Err(KeyringError::NeedsKeyFile { path: path.to_owned() }),
         }
-        Err(source) => return Err(KeyringError::Read { path: key(), source }),
-        Ok(text) => text?,
-    };
-    let invalid = || KeyringError::SealingKeyInvalid { key: key() };
-    let read = |line: &[u8]| -> Result<Key, KeyringError> {
-        let bytes = STANDARD.decode(line).map(Zeroizing::new).map_err(|_| invalid())?;
-        bytes.as_slice().try_into().map(Zeroizing::new).map_err(|_| invalid())
-    };
-    text.trim_ascii_end().split(|byte| *byte == b'\n').map(read).collect()
-}
-
-/// The newest key in `path`.
-pub(super) fn read_key(path: &Path) -> Result<Key, KeyringError> {
-    read_keys(path).map(|mut keys| keys.swap_remove(0))
-}
-
-/// The key in `path`, which is drawn first if it is not there. Two processes get the same key.
-pub(super) fn read_or_make_key(path: &Path, rng: &dyn SecureRandom) -> Result<Key, KeyringError> {
-    match read_key(path) {
-        Err(KeyringError::SealingKeyMissing { .. }) => {}
-        other => return other,
     }
-    let written = write_keys(path, &[draw(rng)?], NamedTempFile::persist_noclobber);
-    written.map_err(|source| KeyringError::Write { path: path.to_path_buf(), source })?;
-    read_key(path)
-}
 
-/// Draws a key and puts it before those in `path`, which go on opening what is sealed with them.
-pub(super) fn add_key(path: &Path, rng: &dyn SecureRandom) -> Result<Key, KeyringError> {
-    let mut keys = vec![draw(rng)?];
-    match read_keys(path) {
-        Err(KeyringError::SealingKeyMissing { .. }) => {}
-        former => keys.extend(former?),
+    /// The error for a file at `path` that none of [`Self::keys`] decrypts.
+    pub(super) fn mismatch(&self, path: PathBuf) -> KeyringError {
+        match self {
+            // The passphrase unlocked the key in the header, so the rest of the header does not belong to that key.
+            Self::Passphrase(_) => KeyringError::Altered { path },
+            Self::KeyFile(key) => KeyringError::WrongSealingKey { path, key: key.clone() },
+        }
     }
-    let written = write_keys(path, &keys, NamedTempFile::persist);
-    written.map_err(|source| KeyringError::Write { path: path.to_path_buf(), source })?;
-    Ok(keys.swap_remove(0))
+
+    /// The key for a new keyring. A missing key file is created; concurrent callers get the same key.
+    pub(super) fn initial_key(&self) -> Result<EncryptionKey, KeyringError> {
+        let path = match self {
+            Self::Passphrase(passphrase) => return Ok(passphrase.new_key()),
+            Self::KeyFile(path) => path,
+        };
+        if !path.exists() {
+            match write_key_file(path, EncryptionKey::generate().line().as_bytes(), atomic::persist_new) {
+                Err(KeyringError::Write { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {}
+                written => written?,
+            }
+        }
+        Ok(parse_keys(path, &read_key_file(path)?)?.swap_remove(0))
+    }
+
+    /// Generates a key. In a key file it goes before the older keys, which still decrypt older files.
+    pub(super) fn new_key(&self) -> Result<EncryptionKey, KeyringError> {
+        match self {
+            Self::KeyFile(path) if path.exists() => {
+                let older = read_key_file(path)?;
+                parse_keys(path, &older)?;
+                let key = EncryptionKey::generate();
+                let text = Zeroizing::new([key.line().as_bytes(), older.as_slice()].concat());
+                write_key_file(path, &text, atomic::persist)?;
+                Ok(key)
+            }
+            _ => self.initial_key(),
+        }
+    }
 }
 
-fn draw(rng: &dyn SecureRandom) -> Result<Key, KeyringError> {
-    let mut key = Zeroizing::new([0; 32]);
-    rng.fill(&mut *key).map_err(|_| KeyringError::Random)?;
-    Ok(key)
+fn read_key_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
+    read_private(path).map_err(|source| match source.kind() {
+        io::ErrorKind::NotFound => KeyringError::SealingKeyMissing { key: path.to_owned() },
+        _ => KeyringError::Read { path: path.to_owned(), source },
+    })?
 }
 
-/// Puts the keys there whole. Where nothing is to be replaced, somebody else may be faster.
-fn write_keys(
+/// Parses an age identity file with at least one key. `age::IdentityFile` hides the secrets, which the MAC needs.
+fn parse_keys(path: &Path, text: &[u8]) -> Result<Vec<EncryptionKey>, KeyringError> {
+    let keys: Option<Vec<_>> = str::from_utf8(text).ok().and_then(|text| {
+        text.lines()
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+            .map(EncryptionKey::parse)
+            .collect()
+    });
+    keys.filter(|keys| !keys.is_empty())
+        .ok_or_else(|| KeyringError::SealingKeyInvalid { key: path.to_owned() })
+}
+
+fn write_key_file(
     path: &Path,
-    keys: &[Key],
-    put: impl FnOnce(NamedTempFile, PathBuf) -> Result<File, PersistError>,
-) -> io::Result<()> {
-    let folder = path.parent().unwrap_or(Path::new("."));
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let mut file = NamedTempFile::new_in(folder)?;
-    for key in keys {
-        let mut line = Zeroizing::new(STANDARD.encode(key.as_slice()));
-        line.push('\n');
-        file.write_all(line.as_bytes())?;
-    }
-    file.as_file().sync_all()?;
-    match put(file, path.to_path_buf()) {
-        Err(error) if error.error.kind() != io::ErrorKind::AlreadyExists => return Err(error.error),
-        Err(_) | Ok(_) => {}
-    }
-    File::open(folder)?.sync_all()
+    text: &[u8],
+    persist: fn(NamedTempFile, &Path) -> io::Result<()>,
+) -> Result<(), KeyringError> {
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(atomic::directory_of(path));
+    let written = made.and_then(|()| persist(atomic::stage(path, text, 0o600)?, path));
+    written.map_err(|source| KeyringError::Write { path: path.to_owned(), source })
 }
 
 /// The text of a file that only its owner may touch; whose permissions are too wide is the inner error.

@@ -7,7 +7,7 @@ use castrum_model::manifest::*;
 use castrum_model::names::{Digest, Role};
 use serde_json::{Value, json};
 
-use crate::{set_digest, units_digest};
+use crate::facts::{set_digest, units_digest};
 
 fn component() -> ComponentManifest {
     let blob = Blob { digest: Digest::of(b"bundle"), size: 6 };
@@ -49,6 +49,7 @@ fn manifest() -> Manifest {
         recall: std::collections::BTreeMap::new(),
         incarnation: None,
         excused: BTreeSet::new(),
+        authorized_keys: Vec::new(),
         probation: None,
         availability: castrum_model::availability::Availability::Active,
         credentials: None,

@@ -80,8 +80,9 @@ fn a_reload_that_fails_is_a_failed_start_and_the_node_goes_back() {
         tried(&mut facts, &next, count);
         assert_eq!(due(&next, &facts), ["reload-unit base"], "{count}");
         let decision = decide(&next, &facts, NOW);
-        let judged = Probation::begun(NOW).judge((&before, &next), (&facts, &decision), NOW);
-        let failed = matches!(&judged, Standing::Failed(ill) if ill.why.contains("it could not be told"));
+        let judged = Bake::begun(NOW).judge(&before, &next, &facts, &decision, NOW);
+        let failed =
+            matches!(&judged, BakeOutcome::Failed(why) if why.to_string().contains("it could not be told"));
         assert_eq!(failed, fails, "{judged:?}");
     }
     // The process goes on with what it had read, so that nothing is left to do when the files are back.

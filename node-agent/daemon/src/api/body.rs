@@ -1,86 +1,61 @@
-//! Bodies: taken with a bound in size and time, given from a file a slice at a time.
+//! Reads request bodies within a size and a time limit, and streams files as response bodies.
+//!
+//! axum's body extractors are not used: they have no timeout, and would read the body before a handler checks its caller.
 
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::pin::Pin;
-use std::task::{Context, Poll};
-use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use http_body_util::{BodyExt as _, Either, Full};
-use hyper::StatusCode;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use axum::body::{Body, HttpBody as _};
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_LENGTH;
+use axum::response::{IntoResponse as _, Response};
+use futures_util::{StreamExt as _, stream};
+use serde::de::DeserializeOwned;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::routes::Refused;
+use super::Context;
+use super::error::{Refused, Result};
 
-/// What is read of a file at a time; with the TLS buffer it is what one reader takes of memory.
-const SLICE: u64 = 64 * 1024;
+/// Bytes read from a file at a time. Together with the TLS buffer, this bounds the memory of one download.
+const CHUNK: usize = 64 * 1024;
 
-/// The body of every answer.
-pub(super) type Reply = Either<Full<Bytes>, FileBody>;
-
-/// Takes a whole body.
-pub(super) async fn take(mut body: Incoming, cap: usize, time: Duration) -> Result<Bytes, Refused> {
-    let too_large = || Refused::new(StatusCode::PAYLOAD_TOO_LARGE, format!("more than {cap} bytes"));
-    if body.size_hint().lower() > cap as u64 {
+/// Reads a body of at most `limit` bytes.
+pub(super) async fn read(ctx: &Context, body: Body, limit: usize) -> Result<Vec<u8>> {
+    let too_large = || Refused::new(StatusCode::PAYLOAD_TOO_LARGE, format!("more than {limit} bytes"));
+    if body.size_hint().lower() > limit as u64 {
         return Err(too_large());
     }
     let all = async {
-        let mut taken = BytesMut::new();
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|_| Refused::new(StatusCode::BAD_REQUEST, "the body broke off"))?;
-            let Some(data) = frame.data_ref() else { continue };
-            if taken.len() + data.len() > cap {
+        let (mut chunks, mut all) = (body.into_data_stream(), Vec::new());
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(|_| Refused::new(StatusCode::BAD_REQUEST, "the body broke off"))?;
+            if all.len() + chunk.len() > limit {
                 return Err(too_large());
             }
-            taken.extend_from_slice(data);
+            all.extend_from_slice(&chunk);
         }
-        Ok(taken.freeze())
+        Ok(all)
     };
     let late = |_| Refused::new(StatusCode::REQUEST_TIMEOUT, "the body did not come in time");
-    tokio::time::timeout(time, all).await.map_err(late)?
+    tokio::time::timeout(ctx.limits.body, all).await.map_err(late)?
 }
 
-/// A file on its way out. Its slices are read here and now: they are small, and a pool of threads for them is not.
-pub(super) struct FileBody {
-    file: File,
-    left: u64,
-    _turn: OwnedSemaphorePermit,
+/// Reads a body of at most `limit` bytes and parses it as JSON.
+pub(super) async fn json<T: DeserializeOwned>(ctx: &Context, body: Body, limit: usize) -> Result<T> {
+    parse(&read(ctx, body, limit).await?)
 }
 
-impl FileBody {
-    pub(super) fn new(file: File, turn: OwnedSemaphorePermit) -> io::Result<Self> {
-        let left = file.metadata()?.len();
-        Ok(Self { file, left, _turn: turn })
-    }
+pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
+    serde_json::from_slice(json).map_err(|error| Refused::new(StatusCode::BAD_REQUEST, error.to_string()))
 }
 
-impl Body for FileBody {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if self.left == 0 {
-            return Poll::Ready(None);
-        }
-        let count = usize::try_from(self.left.min(SLICE)).unwrap_or_default();
-        let mut slice = vec![0; count];
-        if let Err(error) = self.file.read_exact(&mut slice) {
-            return Poll::Ready(Some(Err(error)));
-        }
-        self.left -= count as u64;
-        Poll::Ready(Some(Ok(Frame::data(slice.into()))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.left == 0
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
-    }
+/// Streams `file`, and holds `permit` until the response ends. The reads block, but they are too small for a thread pool.
+pub(super) fn stream(file: File, permit: OwnedSemaphorePermit) -> io::Result<Response> {
+    let size = file.metadata()?.len();
+    let chunks = stream::iter((0..size).step_by(CHUNK)).map(move |offset| {
+        let _permit = &permit;
+        let mut chunk = vec![0; usize::try_from(size - offset).map_or(CHUNK, |left| left.min(CHUNK))];
+        (&file).read_exact(&mut chunk).map(|()| chunk)
+    });
+    Ok(([(CONTENT_LENGTH, size)], Body::from_stream(chunks)).into_response())
 }

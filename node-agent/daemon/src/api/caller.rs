@@ -2,9 +2,12 @@
 
 use std::net::IpAddr;
 
+use axum::http::StatusCode;
 use castrum_model::names::{NodeName, Role};
 use castrum_model::trust::{INSTALLER_DNS, node_dns, role_dns};
 use rustls_pki_types::{CertificateDer, ServerName};
+
+use super::error::{Refused, Result};
 
 /// The other end of a connection. Its certificate, if it has one, was checked against the cluster's CA.
 #[derive(Debug, Clone)]
@@ -29,6 +32,23 @@ impl Caller {
     /// A node of the cluster, whichever, or the installer.
     pub(super) fn is_member(&self) -> bool {
         Role::ALL.into_iter().any(|role| self.has_role(role)) || self.is_installer()
+    }
+
+    /// Fails unless `allowed`. `who` describes the allowed callers in the error.
+    pub(super) fn require(&self, allowed: bool, who: &str) -> Result<()> {
+        if allowed { Ok(()) } else { Err(self.denied(who)) }
+    }
+
+    pub(super) fn require_node(&self, node: &NodeName) -> Result<()> {
+        self.require(self.is_node(node), node.as_str())
+    }
+
+    /// 401 for a caller without a certificate, otherwise 403.
+    pub(super) fn denied(&self, who: &str) -> Refused {
+        match self.certificate {
+            None => Refused::new(StatusCode::UNAUTHORIZED, "a certificate of this cluster is needed"),
+            Some(_) => Refused::new(StatusCode::FORBIDDEN, format!("only {who} may ask this")),
+        }
     }
 
     fn is(&self, name: &str) -> bool {

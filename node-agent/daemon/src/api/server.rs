@@ -4,9 +4,12 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use axum::Router;
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -14,10 +17,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
-use tracing::{debug, warn};
+use tower_service::Service as _;
+use tracing::{Instrument as _, debug, debug_span, warn};
 
 use super::caller::Caller;
-use super::{Context, chain, routes};
+use super::error::to_wire;
+use super::{Context, routes};
+use crate::error::chain;
+use crate::sync::lock;
 
 /// Buffers of one connection; with [`Context`]'s limits it bounds the memory of all.
 const BUFFER: usize = 64 * 1024;
@@ -29,6 +36,7 @@ const NO_SOCKETS: Duration = Duration::from_millis(100);
 pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
     let members = Arc::new(Semaphore::new(ctx.limits.members));
     let strangers = Arc::new(Strangers::new(ctx.limits.strangers, ctx.limits.strangers_an_address));
+    let router = routes::router(Arc::clone(&ctx));
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -43,7 +51,14 @@ pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
                     debug!(%from, "too many strangers");
                     continue;
                 };
-                connections.spawn(serve_one(Arc::clone(&ctx), Arc::clone(&members), place, (stream, from)));
+                connections.spawn(serve_one(
+                    Arc::clone(&ctx),
+                    router.clone(),
+                    Arc::clone(&members),
+                    place,
+                    stream,
+                    from,
+                ));
             }
             Err(error) => {
                 warn!(error = chain(&error), "cannot take a connection");
@@ -55,9 +70,11 @@ pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
 
 async fn serve_one(
     ctx: Arc<Context>,
+    router: Router,
     members: Arc<Semaphore>,
     place: Place,
-    (stream, from): (TcpStream, SocketAddr),
+    stream: TcpStream,
+    from: SocketAddr,
 ) {
     // Long polls are answered in one small piece, which must not wait for another.
     drop(stream.set_nodelay(true));
@@ -84,8 +101,13 @@ async fn serve_one(
     } else {
         None
     };
-    let service =
-        service_fn(|request| async { Ok::<_, Infallible>(routes::answer(&ctx, &caller, request).await) });
+    let service = service_fn(|mut request: Request<Incoming>| {
+        let span = debug_span!("request", %from, method = %request.method(), path = request.uri().path());
+        request.extensions_mut().insert(caller.clone());
+        // A router is always ready, so `poll_ready` is not needed.
+        let response = router.clone().call(request);
+        async { Ok::<_, Infallible>(to_wire(response.await?).await) }.instrument(span)
+    });
     let ended = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(ctx.limits.head)
@@ -113,7 +135,7 @@ impl Strangers {
     }
 
     fn enter(this: &Arc<Self>, from: IpAddr) -> Option<Place> {
-        let mut counts = this.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&this.counts);
         let here = counts.1.get(&from).copied().unwrap_or_default();
         if counts.0 >= this.most || here >= this.most_an_address {
             return None;
@@ -133,7 +155,7 @@ struct Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut counts = self.of.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.of.counts);
         counts.0 -= 1;
         if let Some(here) = counts.1.get_mut(&self.from) {
             *here -= 1;

@@ -1,6 +1,6 @@
 //! Asserts one thing about the node. What cannot be told is `Unknown`, and never taken for good.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::api::chain;
+use crate::error::chain;
+use crate::host::net::parse_host;
 use crate::http::{Answer, Ask, HttpError, request};
 
 /// The most of an answer or of a command's output that is looked at.
@@ -129,7 +130,7 @@ fn judge(http: &HttpAssertion, answer: &Answer) -> (Verdict, String) {
         return judge_absent(pointer, seen);
     }
     match &http.each {
-        Some(each) => judge_each(pointer, (seen, each), http),
+        Some(each) => judge_each(pointer, seen, each, http),
         None => judge_value(pointer, seen, http.equals.as_ref()),
     }
 }
@@ -148,11 +149,7 @@ fn judge_absent(pointer: &str, seen: Option<&Value>) -> (Verdict, String) {
     }
 }
 
-fn judge_each(
-    pointer: &str,
-    (seen, each): (Option<&Value>, &str),
-    http: &HttpAssertion,
-) -> (Verdict, String) {
+fn judge_each(pointer: &str, seen: Option<&Value>, each: &str, http: &HttpAssertion) -> (Verdict, String) {
     let counts = |item: &Value| {
         http.having.as_ref().is_none_or(|having| item.pointer(having).is_some_and(|it| !it.is_null()))
     };
@@ -194,8 +191,7 @@ async fn check_tcp(to: &str, patience: Duration) -> (Verdict, String) {
 fn address(to: &str) -> Option<SocketAddr> {
     let (host, port) = to.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let host: IpAddr = if host == "localhost" { Ipv4Addr::LOCALHOST.into() } else { host.parse().ok()? };
-    Some(SocketAddr::new(host, port.parse().ok()?))
+    Some(SocketAddr::new(parse_host(host)?, port.parse().ok()?))
 }
 
 async fn check_exec(command: &[String], patience: Duration) -> (Verdict, String) {

@@ -1,14 +1,14 @@
 //! The last changes of each check, in a file that outlives the agent and a reboot.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs;
 use std::path::PathBuf;
 
 use castrum_model::names::Timestamp;
 use castrum_model::status::Verdict;
 use serde::{Deserialize, Serialize};
 
-use crate::act::files::{beside, read_if_there};
+use crate::error::chain;
+use crate::host::files::{read_if_there, write_unsynced};
 
 /// How many changes of verdict are remembered of each check,
 const CHANGES: usize = 16;
@@ -38,7 +38,7 @@ pub struct History {
 impl History {
     /// What an agent before this one has left in the file; what cannot be read begins anew.
     pub fn open(path: PathBuf) -> Self {
-        let read = read_if_there(&path).map_err(|error| crate::chain(&error));
+        let read = read_if_there(&path).map_err(|error| chain(&error));
         let changes = read.and_then(|text| {
             let text = text.unwrap_or_else(|| b"{}".to_vec());
             serde_json::from_slice(&text).map_err(|error| error.to_string())
@@ -74,10 +74,9 @@ impl History {
         if !self.unsaved {
             return;
         }
-        let (text, temporary) = (serde_json::to_vec(&self.changes).unwrap_or_default(), beside(&self.path));
-        match fs::write(&temporary, text).and_then(|()| fs::rename(&temporary, &self.path)) {
+        match write_unsynced(&self.path, &serde_json::to_vec(&self.changes).unwrap_or_default()) {
             Ok(()) => self.unsaved = false,
-            Err(error) => tracing::debug!(%error, "cannot write the history of checks"),
+            Err(error) => tracing::debug!(error = chain(&error), "cannot write the history of checks"),
         }
     }
 }

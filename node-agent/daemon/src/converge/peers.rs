@@ -10,8 +10,9 @@ use castrum_model::names::{ComponentName, NodeName, Role};
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::act::{HOLD, read_fact, see_off, set_availability, supersede};
-use crate::api::{PeerService, Served, chain};
+use crate::actions::{HOLD, read_fact, see_off, set_availability, supersede};
+use crate::api::{PeerService, Served};
+use crate::error::chain;
 use crate::identity::Tls;
 
 /// What is done for peers.
@@ -77,7 +78,7 @@ impl PeerService for Peers {
     fn supersede(&self, component: ComponentName, node: NodeName, own: String) -> Served<'_, ()> {
         Box::pin(async move {
             let calls = self.calls(&component).ok_or_else(|| format!("{component} is not here"))?;
-            let done = supersede(Some(&self.tls.components), &calls, (&node, &own)).await;
+            let done = supersede(Some(&self.tls.components), &calls, &node, &own).await;
             done.map_err(|error| chain(&error))
         })
     }
@@ -86,7 +87,7 @@ impl PeerService for Peers {
         Box::pin(async move {
             let mut left = Left::default();
             for calls in self.with_members() {
-                let of = see_off(Some(&self.tls.components), &calls, &node, (leave, HOLD)).await;
+                let of = see_off(Some(&self.tls.components), &calls, &node, leave, HOLD).await;
                 let of = of.map_err(|error| chain(&error))?;
                 (left.members, left.workload) = (left.members + of.members, left.workload + of.workload);
             }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use crate::api::chain;
+use crate::error::chain;
 use crate::http::{Ask, request};
 
 const SOON: Duration = Duration::from_secs(1);
@@ -75,8 +75,8 @@ impl Workload {
     }
 
     /// Takes note of a count.
-    pub(super) fn note(&mut self, (component, count): Counted) {
-        if let Some(running) = self.running.get_mut(&component) {
+    pub(super) fn note(&mut self, component: &ComponentName, count: Option<u32>) {
+        if let Some(running) = self.running.get_mut(component) {
             if running.last != count {
                 tracing::info!(%component, count, "workload");
             }

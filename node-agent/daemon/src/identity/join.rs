@@ -8,13 +8,11 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Permissions};
+use std::fs;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use castrum_model::manifest::Peer;
 use castrum_model::names::Role;
 use castrum_model::trust::{JoinRequest, JoinStatement, JoinToken, Nonce, host_key, node_dns, role_dns};
@@ -26,12 +24,14 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tracing::{error, info, warn};
 use zeroize::Zeroizing;
 
-use super::{Identity, IdentityError, Tls, anchors};
-use crate::api::masters::Masters;
-use crate::api::pace::Backoff;
-use crate::http::{HttpError, Link, within};
+use super::pki_files::{read_or_create, write_certificates};
+use super::{Identity, IdentityError, Tls, trust_store};
+use crate::backoff::Backoff;
+use crate::client::{Call, Client, Masters};
+use crate::error::chain;
+use crate::host::files::{FileError, make_dir, remove};
+use crate::http::HttpError;
 
-const ANSWER_CAP: usize = 64 * 1024;
 /// What a refused node waits: a person has to do something first.
 const AFTER_REFUSAL: Duration = Duration::from_secs(15);
 /// How soon a certificate that came another way is seen.
@@ -42,17 +42,17 @@ const CERTIFICATE_CAP: u64 = 64 * 1024;
 ///
 /// Asked again it is the same key and the same request, so that a decision that is under way still fits.
 pub fn prepare(identity: &Identity) -> Result<JoinRequest, IdentityError> {
-    let dir = identity.pki_dir();
-    fs::create_dir_all(&dir).map_err(|source| IdentityError::Write { path: dir.clone(), source })?;
-    anchors::write(&dir, identity, &identity.trusted)?;
-    let key = made_once(&dir.join("node.key"), || {
+    let dir = identity.paths().pki();
+    make_dir(&dir)?;
+    trust_store::write(&dir, identity, &identity.trusted)?;
+    let key = read_or_create(&dir.join("node.key"), || {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IdentityError::Key)?;
         Ok(Zeroizing::new(key.serialize_pem().into_bytes()))
     })?;
-    let csr = made_once(&dir.join("node.csr"), || make_request(identity, &key))?;
-    let token_path = identity.state_dir().join("token");
+    let csr = read_or_create(&dir.join("node.csr"), || make_request(identity, &key))?;
+    let token_path = identity.paths().token();
     let token = fs::read_to_string(&token_path).map(Zeroizing::new);
-    let token = token.map_err(|source| IdentityError::Read { path: token_path, source })?;
+    let token = token.map_err(FileError::of("read", &token_path))?;
     let token = JoinToken::parse(&token).map_err(IdentityError::Token)?;
     let mut nonce = [0; 32];
     SystemRandom::new().fill(&mut nonce).map_err(|_| IdentityError::Random)?;
@@ -70,11 +70,8 @@ pub fn prepare(identity: &Identity) -> Result<JoinRequest, IdentityError> {
 /// the request are done with.
 pub fn accept(identity: &Identity, pem: &str) -> Result<(), IdentityError> {
     check(identity, pem)?;
-    let key_path = identity.pki_dir().join("node.key");
-    let key = fs::read(&key_path).map(Zeroizing::new);
-    let key = key.map_err(|source| IdentityError::Read { path: key_path, source })?;
-    identity.tls_from(pem.as_bytes(), &key)?;
-    write_whole(&identity.pki_dir().join("node.crt"), pem.as_bytes(), 0o644)?;
+    identity.tls_from(pem.as_bytes(), &identity.require_pki("node.key")?)?;
+    write_certificates(&identity.paths().pki().join("node.crt"), pem)?;
     forget_token(identity)
 }
 
@@ -117,7 +114,7 @@ pub fn accept_command(root: &Path, input: &mut impl Read) -> Result<(), Identity
 }
 
 async fn certificate_appears(identity: &Identity) {
-    let path = identity.pki_dir().join("node.crt");
+    let path = identity.paths().pki().join("node.crt");
     while !path.exists() {
         tokio::time::sleep(GLANCE).await;
     }
@@ -128,7 +125,7 @@ async fn ask_once(identity: &Identity, masters: &Masters, backoff: &mut Backoff)
     let request = match prepare(identity) {
         Ok(request) => request,
         Err(error) => {
-            error!(error = crate::api::chain(&error), "cannot ask to join");
+            error!(error = chain(&error), "cannot ask to join");
             return AFTER_REFUSAL;
         }
     };
@@ -140,7 +137,7 @@ async fn ask_once(identity: &Identity, masters: &Masters, backoff: &mut Backoff)
                 return Duration::ZERO;
             }
             Err(error) => {
-                error!(master = %master.name, error = crate::api::chain(&error), "got a wrong certificate");
+                error!(master = %master.name, error = chain(&error), "got a wrong certificate");
             }
         },
         Ok(JoinAnswer::Refused { reason }) => {
@@ -151,7 +148,7 @@ async fn ask_once(identity: &Identity, masters: &Masters, backoff: &mut Backoff)
             backoff.reset();
             return backoff.next();
         }
-        Err(error) => warn!(master = %master.name, error = crate::api::chain(&error), "cannot ask to join"),
+        Err(error) => warn!(master = %master.name, error = chain(&error), "cannot ask to join"),
     }
     masters.failed(&master);
     backoff.next()
@@ -161,14 +158,8 @@ async fn ask(identity: &Identity, master: &Peer, request: &JoinRequest) -> Resul
     let tls = identity
         .stranger()
         .map_err(|error| HttpError::Tls { to: master.name.to_string(), source: io::Error::other(error) })?;
-    let endpoint = crate::api::client::agent(&tls, master, identity.api_port)?;
-    let to = endpoint.name().to_owned();
-    let body = serde_json::to_vec(request).map_err(|source| HttpError::Answer { to: to.clone(), source })?;
-    let answer = within(Duration::from_secs(HOLD_SECONDS + 5), &to, async {
-        let mut link = Link::open(&endpoint).await?;
-        link.ask(Method::POST, "/v1/join", Some(Bytes::from(body)), ANSWER_CAP).await
-    });
-    crate::api::client::understood(&to, &answer.await?)
+    let call = Call::with_body(Method::POST, "/v1/join", request, Duration::from_secs(HOLD_SECONDS + 5));
+    Client { tls, port: identity.api_port }.json(master, call).await
 }
 
 fn make_request(identity: &Identity, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
@@ -190,7 +181,7 @@ pub(crate) fn host_keys(root: &Path) -> BTreeSet<String> {
     files.filter_map(|entry| host_key(&fs::read_to_string(entry.path()).ok()?).ok()).collect()
 }
 
-pub(super) fn check(identity: &Identity, pem: &str) -> Result<(), IdentityError> {
+pub(crate) fn check(identity: &Identity, pem: &str) -> Result<(), IdentityError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes())
         .map_err(|source| IdentityError::Pem { what: "node's certificate", source })?;
     let own = node_dns(&identity.node);
@@ -214,51 +205,7 @@ pub(super) fn check(identity: &Identity, pem: &str) -> Result<(), IdentityError>
 }
 
 fn forget_token(identity: &Identity) -> Result<(), IdentityError> {
-    for path in [identity.state_dir().join("token"), identity.pki_dir().join("node.csr")] {
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed.map_err(|source| IdentityError::Write { path, source })?,
-        }
-    }
-    Ok(())
-}
-
-/// The content of `path`, which is made at most once, also when two processes want it at a time.
-pub(super) fn made_once(
-    path: &Path,
-    make: impl FnOnce() -> Result<Zeroizing<Vec<u8>>, IdentityError>,
-) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
-    if !path.exists() {
-        let temp = write_temp(path, &make()?, 0o600)?;
-        let linked = fs::hard_link(&temp, path);
-        drop(fs::remove_file(&temp));
-        match linked {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            linked => linked.map_err(|source| IdentityError::Write { path: path.to_owned(), source })?,
-        }
-    }
-    let content = fs::read(path).map(Zeroizing::new);
-    content.map_err(|source| IdentityError::Read { path: path.to_owned(), source })
-}
-
-/// Writes `path` whole or not at all.
-pub(super) fn write_whole(path: &Path, content: &[u8], mode: u32) -> Result<(), IdentityError> {
-    let temp = write_temp(path, content, mode)?;
-    let renamed = fs::rename(&temp, path).and_then(|()| match path.parent() {
-        Some(dir) => File::open(dir)?.sync_all(),
-        None => Ok(()),
-    });
-    renamed.map_err(|source| IdentityError::Write { path: path.to_owned(), source })
-}
-
-fn write_temp(path: &Path, content: &[u8], mode: u32) -> Result<PathBuf, IdentityError> {
-    let temp = path.with_extension(format!("{}.new", std::process::id()));
-    let write = || {
-        let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(&temp)?;
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(content)?;
-        file.sync_all()
-    };
-    write().map_err(|source| IdentityError::Write { path: temp.clone(), source })?;
-    Ok(temp)
+    let paths = identity.paths();
+    remove(&paths.token())?;
+    Ok(remove(&paths.pki().join("node.csr"))?)
 }

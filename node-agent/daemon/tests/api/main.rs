@@ -2,14 +2,14 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot be set up has failed")]
 
-mod anew;
-mod bounds;
-mod depot;
-mod equip;
+mod artifact_store;
+mod authorization;
 mod join;
-mod probe;
-mod refusals;
+mod limits;
+mod preflight;
+mod recovery;
 mod relay;
-mod succession;
+mod rotation;
+mod self_update;
 #[expect(dead_code, reason = "other tests of the API need the rest")]
 mod world;

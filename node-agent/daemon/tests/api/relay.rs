@@ -220,7 +220,7 @@ async fn a_master_that_cannot_relay_its_own_manifest_is_given_it_and_relays_it_l
     let first = world.master(1).await;
     assert!(world.publish(&first, &[world.manifest("masters-2", 1, None)]).await.is_empty());
     // What stands in the way of a file's draft stands in the way of the file.
-    let draft = world.dir.path().join("masters-2-1/var/lib/castrum/manifests/masters-2.new");
+    let draft = world.dir.path().join("masters-2-1/var/lib/castrum/manifests/.castrum-masters-2.json");
     std::fs::create_dir_all(&draft).unwrap();
     let mut second = world.master(2).await;
     generation(&mut second, 1).await;

@@ -3,8 +3,8 @@
 //!
 //! Every node has an address of its own out of 127.0.0.0/8 and all have the same port, as in a real cluster.
 
-#[path = "calls.rs"]
-mod calls;
+#[path = "client.rs"]
+mod client;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -41,7 +41,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-pub use calls::{Ask, ask, ask_from, dial, plant};
+pub use client::{Ask, ask, ask_from, dial, plant};
 
 pub const TIME: Duration = Duration::from_secs(20);
 pub const JOIN_KEY: [u8; 32] = [9; 32];
@@ -151,7 +151,8 @@ impl World {
         key: &impl PublicKeyData,
         name: &str,
         role: Role,
-        (from, until): (i32, i32),
+        from: i32,
+        until: i32,
     ) -> String {
         let node: NodeName = name.parse().unwrap();
         let mut params = CertificateParams::new(vec![node_dns(&node), role_dns(role)]).unwrap();
@@ -204,11 +205,12 @@ impl World {
         if names.is_empty() {
             return Arc::new(self.builder().with_no_client_auth());
         }
-        self.client_showing(&self.pem(names))
+        let (pem, key) = self.pem(names);
+        self.client_showing(&pem, &key)
     }
 
     /// A TLS client that trusts this cluster and shows a certificate with its key, whoever's.
-    pub fn client_showing(&self, (pem, key): &(String, String)) -> Arc<ClientConfig> {
+    pub fn client_showing(&self, pem: &str, key: &str) -> Arc<ClientConfig> {
         let chain = vec![CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
         Arc::new(self.builder().with_client_auth_cert(chain, key).unwrap())
@@ -291,6 +293,7 @@ impl World {
             preflight: None,
             incarnation: None,
             excused: BTreeSet::new(),
+            authorized_keys: Vec::new(),
             probation: None,
             orders: std::collections::BTreeMap::new(),
             recall: std::collections::BTreeMap::new(),

@@ -9,7 +9,7 @@ use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Candidate, Check, Checked, Ground, Miss, Opened, Outcome, Verdict, failed, must};
-use crate::veil::HIDDEN;
+use crate::client::redact::HIDDEN;
 use crate::{BootData, Change, Ensured, Failure, Removed, ResourceSeen, ResourceSpec, Wanted};
 
 /// Between two calls where the first asked to come again.
@@ -139,7 +139,7 @@ impl<'a> Suite<'a> {
     }
 
     pub(super) fn wanted(&self, name: &str, spec: ResourceSpec) -> Wanted {
-        Wanted { path: self.path(spec.kind(), name), spec, generation: 0, boot_data: None }
+        Wanted { path: self.path(spec.kind(), name), spec, boot_data: None }
     }
 
     fn secret(&self, of: &str) -> Digest {

@@ -66,7 +66,7 @@ async fn refused(text: &str) -> Failure {
 fn network() -> Wanted {
     let spec = ResourceSpec::Network(NetworkSpec { nodes: 1, cidr: None });
     let boot_data = Some(BootData::new(format!("#cloud-config\ntoken: {CANARY}\n")));
-    Wanted { path: "here/network/nodes".parse().expect("a path"), spec, generation: 0, boot_data }
+    Wanted { path: "here/network/nodes".parse().expect("a path"), spec, boot_data }
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ fn machine() -> Wanted {
         settings: [].into(),
     }));
     let boot_data = Some(BootData::new("#cloud-config\n".to_owned()));
-    Wanted { path: "here/machine/agents-1".parse().expect("a path"), spec, generation: 0, boot_data }
+    Wanted { path: "here/machine/agents-1".parse().expect("a path"), spec, boot_data }
 }
 
 fn hello() -> Hello {

@@ -276,7 +276,7 @@ pub fn wanted_machine(node: u32) -> Wanted {
 }
 
 fn wanted(kind: ResourceKind, name: &str, spec: ResourceSpec) -> Wanted {
-    Wanted { path: path(kind, name), spec, generation: 0, boot_data: None }
+    Wanted { path: path(kind, name), spec, boot_data: None }
 }
 
 fn wait(what: &str, node: u32, done: impl Fn() -> bool) {

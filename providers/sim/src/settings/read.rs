@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
+use castrum_model::diagnostic::did_you_mean;
 use castrum_model::settings::SettingProblem;
 use serde_json::Value;
 
@@ -52,9 +53,8 @@ impl<'a> Reader<'a> {
     /// Says of every key left that it is not known.
     pub(super) fn rest(&mut self) {
         for key in std::mem::take(&mut self.values).into_keys() {
-            let near = self.known.iter().map(|known| (strsim::osa_distance(key, known), known)).min();
-            let hint = near.filter(|(distance, _)| *distance <= 3);
-            let hint = hint.map_or_else(String::new, |(_, known)| format!("; did you mean `{known}`?"));
+            let hint = did_you_mean(key, self.known.iter().copied());
+            let hint = hint.map_or_else(String::new, |hint| format!("; {hint}"));
             self.say_of(key, &format!("there is no such setting{hint}"));
         }
     }

@@ -5,7 +5,6 @@
 //! that with the test.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
-#![expect(dead_code, reason = "each test binary uses a part of it")]
 
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};
@@ -14,9 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use castrum_transport::{
-    Auth, HostKeyPolicy, PrivateKey, PublicKey, Target, parse_private_key, parse_public_key,
-};
+use castrum_transport::{Auth, HostKeyPolicy, PrivateKey, PublicKey, Target, parse_public_key};
 
 pub const SOON: Duration = Duration::from_secs(20);
 
@@ -59,7 +56,7 @@ impl KeyPair {
     }
 
     pub fn private(&self) -> PrivateKey {
-        parse_private_key(&std::fs::read_to_string(&self.0).unwrap()).unwrap()
+        PrivateKey::from_openssh(std::fs::read_to_string(&self.0).unwrap()).unwrap()
     }
 
     pub fn public_line(&self) -> String {

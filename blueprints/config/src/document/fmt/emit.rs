@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 use castrum_model::diagnostic::is_unshowable;
 use serde_saphyr::granit_parser::ScalarStyle;
 
-use super::notes::{Item, Line, Outline};
+use super::comments::{Item, Line, Outline};
 use crate::document::fields::BLUEPRINT;
-use crate::document::shape::Shape;
 use crate::document::source::{Source, Span};
 use crate::document::tree::{Kind, Node};
+use crate::document::types::Shape;
 
 /// How long a line with brackets may become before they are opened up.
 const WIDTH: usize = 100;

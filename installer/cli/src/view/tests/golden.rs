@@ -2,27 +2,31 @@
 
 use std::fmt::Write as _;
 
+use castrum_engine::ops::SiteFailure;
 use castrum_model::diagnostic::Severity;
 use castrum_model::keys::{Keys, NodeKeys};
 use castrum_model::names::Timestamp;
 use castrum_model::preflight::{self, Lack, Report};
-use castrum_planner::plan::{Action, Area, Debt, Plan, Proof, Step, forecast};
+use castrum_planner::forecast::forecast;
+use castrum_planner::lock::StateChange;
+use castrum_planner::plan::{Action, Area, Debt, FailureReason, Plan, Step, StepReason};
+use castrum_planner::safety::Proof;
 use insta::assert_snapshot;
 
+use super::fixtures::{NOW, blank, node, opts, settle, small};
 use super::timelines::apply_events;
-use super::world::{NOW, blank, node, opts, settle, small};
 use crate::view::Opts;
-use crate::view::change_view::Changes;
-use crate::view::events_view::{EventFilter, events_ndjson, events_text};
-use crate::view::finish_view::{Finish, destroyed_text, finish_text};
-use crate::view::get_view::{Filter, Subject, get_json, get_text};
-use crate::view::graph_view::{GraphFormat, graph_text};
-use crate::view::plan_view::{plan_json, plan_text};
-use crate::view::preflight_view::{SiteLack, is_clear, preflight_json, preflight_text};
-use crate::view::status_view::{node_json, node_text, status_json, status_text};
+use crate::view::changes::Changes;
+use crate::view::condition::Gate;
+use crate::view::events::{EventFilter, events_ndjson, events_text};
+use crate::view::explain_wait::{Question, waits_json, waits_text};
+use crate::view::get::{Filter, Subject, get_json, get_text};
+use crate::view::graph::{GraphFormat, graph_text};
+use crate::view::plan::{plan_json, plan_text};
+use crate::view::preflight::{is_clear, preflight_json, preflight_text};
+use crate::view::run_summary::{Finish, destroyed_text, finish_text};
+use crate::view::status::{node_json, node_text, status_json, status_text};
 use crate::view::style::{json_text, yaml};
-use crate::view::wait_gate::Gate;
-use crate::view::wait_view::{Question, waits_json, waits_text};
 
 const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 3), ("agents", "agent", 2), ("public", "public-agent", 1)];
@@ -30,14 +34,10 @@ const GROUPS: &[(&str, &str, u32)] =
 #[test]
 fn a_first_plan() {
     let mut case = blank(GROUPS);
-    case.desired = case.desired.with_founders(std::collections::BTreeMap::new());
+    case.desired.apply(StateChange::Reset);
     let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
-    assert_snapshot!(plan_text(
-        (&forecast, Changes::default(), &Proof::default()),
-        &case.observed,
-        &opts(100)
-    ));
-    let json = plan_json((&forecast, Changes::default(), &Proof::default()), &case.observed);
+    assert_snapshot!(plan_text(&forecast, Changes::default(), &Proof::default(), &case.observed, &opts(100)));
+    let json = plan_json(&forecast, Changes::default(), &Proof::default(), &case.observed);
     assert_eq!(json["summary"]["make"], 8);
     assert_snapshot!("a_first_plan_in_numbers", json_text(&json["summary"]));
 }
@@ -46,11 +46,7 @@ fn a_first_plan() {
 fn a_plan_with_trouble() {
     let case = small();
     let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
-    assert_snapshot!(plan_text(
-        (&forecast, Changes::default(), &Proof::default()),
-        &case.observed,
-        &opts(100)
-    ));
+    assert_snapshot!(plan_text(&forecast, Changes::default(), &Proof::default(), &case.observed, &opts(100)));
 }
 
 #[test]
@@ -80,7 +76,7 @@ fn where_no_run_is_going_on_an_apply_is_needed() {
     let of = |about| Question { about, blueprint: "c.yaml", run: false };
     let waits = waits_text(&case.world(), of(None), &opts(110));
     let action = Action::EndReplacement { node: node("agents-1") };
-    case.plan.steps = vec![Step { id: "end replacement of agents-1".into(), action, reason: String::new() }];
+    case.plan.steps = vec![Step::new(action, StepReason::MachineGone)];
     let due = waits_text(&case.world(), of(Some("agents-1")), &opts(110));
     assert_snapshot!(format!("{waits}== agents-1\n{due}"));
     let json = waits_json(&case.world(), of(None), NOW);
@@ -158,8 +154,12 @@ fn graphs() {
 fn the_end_of_an_apply() {
     let mut case = small();
     case.plan.debt.push(Debt {
-        subject: "agent of public-1".to_owned(),
-        reason: "bd4b852dc9a1 is given up on public-1: it does not start".to_owned(),
+        subject: castrum_planner::plan::Subject::AgentUpdate { node: node("public-1") },
+        reason: FailureReason::AgentRolledBack {
+            node: node("public-1"),
+            agent: format!("{:0<64}", "bd4b852dc9a1").parse().unwrap(),
+            message: "it does not start".to_owned(),
+        },
         since: Timestamp(NOW.0 - 90_000),
         area: Area::Platform,
     });
@@ -200,7 +200,7 @@ fn nothing_known_is_no_trouble() {
     case.desired.nodes = std::sync::Arc::default();
     case.desired.resources = std::sync::Arc::default();
     case.stack.components.clear();
-    case.lock.components.clear();
+    case.lock.pins.components.clear();
     case.observed = castrum_planner::observed::Observed::default();
     let world = case.world();
     let mut text = status_text(&world, &opts(100));
@@ -288,7 +288,7 @@ fn preflight() {
         let report = Report { of, at, attempt: 4, lacks, holds };
         std::sync::Arc::make_mut(&mut heard.status).preflight = Some(report);
     }
-    let site = SiteLack {
+    let site = SiteFailure {
         site: "here".into(),
         said: "no `/dev/kvm`".into(),
         remedy: Some("load the module".into()),

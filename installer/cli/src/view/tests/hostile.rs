@@ -4,21 +4,22 @@ use castrum_engine::events::Listener as _;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::What;
-use castrum_planner::plan::{Forecast, Progress, Proof};
+use castrum_planner::plan::{Forecast, Progress, StepId, StepReason};
+use castrum_planner::safety::Proof;
 
+use super::fixtures::{Case, NOW, component, hostile, node, opts};
 use super::timelines::{at, phase};
-use super::world::{Case, NOW, component, hostile, node, opts};
-use crate::view::change_view::Changes;
-use crate::view::events_view::{EventFilter, events_ndjson, events_text};
-use crate::view::finish_view::{Finish, destroyed_text, finish_text};
-use crate::view::get_view::{Filter, Subject, get_json, get_text};
-use crate::view::graph_view::{GraphFormat, graph_text};
-use crate::view::plan_view::{plan_json, plan_text};
-use crate::view::status_view::{node_json, node_text, status_json, status_text};
+use crate::view::changes::Changes;
+use crate::view::condition::Gate;
+use crate::view::events::{EventFilter, events_ndjson, events_text};
+use crate::view::explain_wait::{Question, waits_json, waits_text};
+use crate::view::get::{Filter, Subject, get_json, get_text};
+use crate::view::graph::{GraphFormat, graph_text};
+use crate::view::plan::{plan_json, plan_text};
+use crate::view::run_summary::{Finish, destroyed_text, finish_text};
+use crate::view::status::{node_json, node_text, status_json, status_text};
 use crate::view::style::{json_text, yaml};
-use crate::view::timeline_view::{timeline, timeline_json, timeline_svg, timeline_text};
-use crate::view::wait_gate::Gate;
-use crate::view::wait_view::{Question, waits_json, waits_text};
+use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
 
 /// A title that is set, a screen that is wiped, C1 controls, a line that is overwritten, text that is turned round,
 /// text that hides, and the end of a tag.
@@ -46,7 +47,7 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     let mut texts = vec![
         (
             "plan".to_owned(),
-            plan_text((&forecast, Changes::default(), &Proof::default()), &case.observed, &opts),
+            plan_text(&forecast, Changes::default(), &Proof::default(), &case.observed, &opts),
         ),
         ("destroyed".to_owned(), destroyed_text(&case.plan, &case.desired.name, 30, &opts)),
         ("status".to_owned(), status_text(&world, &opts)),
@@ -66,7 +67,7 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     }
     texts.push(("waits".to_owned(), waits_text(&world, QUESTION, &opts)));
     let mut values = vec![
-        plan_json((&forecast, Changes::default(), &Proof::default()), &case.observed),
+        plan_json(&forecast, Changes::default(), &Proof::default(), &case.observed),
         status_json(&world, NOW),
         node_json(&world, &node("public-1"), NOW).unwrap(),
         timeline_json(&timeline),
@@ -84,12 +85,15 @@ fn texts(case: &Case) -> Vec<(String, String)> {
 fn events() -> Vec<castrum_planner::event::Event> {
     let evil = || EVIL.to_owned();
     let note = Some(evil());
+    let step = || StepId::Transfer { label: evil() };
+    let transfer = || StepId::Transfer { label: format!("fill {EVIL}-1") };
+    let reason = || StepReason::NotReady { note: Some(evil()) };
     vec![
         at(0, What::RunStarted { verb: evil(), cluster: "0123456789ab".parse().unwrap() }),
-        at(1, What::StepStarted { id: evil(), reason: evil() }),
-        at(1, What::StepStarted { id: format!("fill {EVIL}-1"), reason: evil() }),
-        at(2, What::StepProgress { id: format!("fill {EVIL}-1"), done: 1 << 30, total: 1 << 20 }),
-        at(3, What::StepFailed { id: evil(), message: evil(), hint: note.clone(), retry_at: None }),
+        at(1, What::StepStarted { id: step(), reason: reason() }),
+        at(1, What::StepStarted { id: transfer(), reason: reason() }),
+        at(2, What::StepProgress { id: transfer(), done: 1 << 30, total: 1 << 20 }),
+        at(3, What::StepFailed { id: step(), message: evil(), hint: note.clone(), retry_at: None }),
         at(4, What::NodeRefused { node: node("agents-1"), reason: evil() }),
         at(
             5,
@@ -104,7 +108,7 @@ fn events() -> Vec<castrum_planner::event::Event> {
         at(700, What::Waiting { blocked: hostile(EVIL).plan.blocked }),
         at(800, What::SetAside { debt: hostile(EVIL).plan.debt[0].clone() }),
         at(900, What::Notice { text: evil() }),
-        at(1000, What::StepDone { id: format!("fill {EVIL}-1"), outcome: evil() }),
+        at(1000, What::StepDone { id: transfer(), outcome: evil() }),
     ]
 }
 
@@ -141,16 +145,16 @@ fn ndjson_means_the_same_after_it_is_made_safe() {
 #[test]
 fn the_screen_writes_no_control_but_its_own() {
     for terminal in [true, false] {
-        let (out, mut screen) = super::screens::screen(terminal, 70);
+        let (out, mut screen) = super::progress::screen(terminal, 70);
         for event in events() {
             screen.hear(&event);
         }
         screen.line(EVIL);
         screen.tick(Timestamp(NOW.0));
         drop(screen);
-        let mut text = out.text();
+        let mut text = out.text().replace("\r\u{1b}[2K", "").replace("\u{1b}[1B", "");
         for rows in 1..20 {
-            text = text.replace(&format!("\r\u{1b}[{rows}A\u{1b}[J"), "");
+            text = text.replace(&format!("\u{1b}[{rows}A"), "");
         }
         assert_tame("screen", &text);
     }

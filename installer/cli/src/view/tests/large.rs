@@ -4,17 +4,21 @@ use std::sync::Arc;
 
 use castrum_model::manifest::{MANIFEST_FORMAT, Manifest};
 use castrum_model::names::{Digest, Timestamp};
-use castrum_planner::plan::{Action, Blocked, Forecast, Plan, Progress, Proof, Step, plan};
+use castrum_planner::plan::{
+    Action, Blocked, Forecast, Plan, Progress, Step, StepId, StepReason, WaitReason,
+};
+use castrum_planner::planner::plan;
+use castrum_planner::safety::Proof;
 
-use super::world::{Case, NOW, blank, node, opts, settle};
-use crate::view::change_view::Changes;
-use crate::view::finish_view::{Finish, finish_text};
-use crate::view::get_view::{Filter, Subject, get_text};
-use crate::view::graph_view::{GraphFormat, graph_text};
-use crate::view::plan_view::{plan_json, plan_text};
-use crate::view::status_view::{status_json, status_text};
-use crate::view::wait_gate::Gate;
-use crate::view::wait_view::{Question, waits_text};
+use super::fixtures::{Case, NOW, blank, node, opts, settle};
+use crate::view::changes::Changes;
+use crate::view::condition::Gate;
+use crate::view::explain_wait::{Question, waits_text};
+use crate::view::get::{Filter, Subject, get_text};
+use crate::view::graph::{GraphFormat, graph_text};
+use crate::view::plan::{plan_json, plan_text};
+use crate::view::run_summary::{Finish, finish_text};
+use crate::view::status::{status_json, status_text};
 
 const AGENTS: u32 = 9_990;
 
@@ -37,6 +41,7 @@ fn publications(case: &Case) -> Vec<Step> {
             preflight: None,
             incarnation: None,
             excused: std::collections::BTreeSet::new(),
+            authorized_keys: Vec::new(),
             probation: None,
             orders: std::collections::BTreeMap::new(),
             recall: std::collections::BTreeMap::new(),
@@ -46,15 +51,23 @@ fn publications(case: &Case) -> Vec<Step> {
             node: name.clone(),
         };
         let action = Action::Publish { manifest: Arc::new(manifest), content: Digest::of(b"x") };
-        Step { id: format!("publish {name}@1"), action, reason: "its components change".to_owned() }
+        Step {
+            id: StepId::Publish { node: name, generation: 1 },
+            action,
+            reason: StepReason::ComponentsChanged,
+        }
     };
     (1..=AGENTS).map(step).collect()
 }
 
 fn waits() -> Vec<Blocked> {
+    let engine = super::fixtures::component("engine");
     let wait = |number: u32| Blocked {
-        subject: format!("engine on agents-{number}"),
-        waits_for: "its checks to be ok".to_owned(),
+        subject: castrum_planner::plan::Subject::Component {
+            component: engine.clone(),
+            node: node(&format!("agents-{number}")),
+        },
+        waits_for: WaitReason::Checks { component: engine.clone() },
         gate: castrum_planner::plan::Gate::Agent { again: false },
         since: Timestamp(NOW.0 - u64::from(number)),
         last_seen: format!("engine starting for the {number}th time"),
@@ -73,11 +86,11 @@ fn a_large_plan_is_short() {
         rounds: vec![first, second.clone(), Plan { steps: Vec::new(), ..second }],
         progress: Progress::Pending,
     };
-    let text = plan_text((&forecast, Changes::default(), &Proof::default()), &case.observed, &opts(100));
+    let text = plan_text(&forecast, Changes::default(), &Proof::default(), &case.observed, &opts(100));
     assert!(text.lines().count() < 40, "{text}");
     assert!(text.contains("change what runs on agents-1..agents-9990 (9990 nodes)"), "{text}");
     assert!(text.contains("engine on agents-1..agents-9990 wait for their checks to be ok"), "{text}");
-    plan_json((&forecast, Changes::default(), &Proof::default()), &case.observed);
+    plan_json(&forecast, Changes::default(), &Proof::default(), &case.observed);
 }
 
 #[test]

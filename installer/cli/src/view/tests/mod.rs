@@ -1,10 +1,10 @@
 //! Every view of a small cluster word by word, of an empty one, of a hostile one and of a large one.
 
-mod gates;
+mod conditions;
+mod fixtures;
+mod formatting;
 mod golden;
 mod hostile;
 mod large;
-mod screens;
+mod progress;
 mod timelines;
-mod units;
-mod world;

@@ -3,23 +3,29 @@
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::{EVENT_FORMAT, Event, What};
-use castrum_planner::plan::{Area, Blocked, Debt, Gate, Progress};
+use castrum_planner::plan::{
+    Area, Blocked, Debt, FailureReason, Gate, Progress, StepId, StepReason, Subject, WaitReason,
+};
 use insta::assert_snapshot;
 
-use super::world::{T, component, node, opts, small};
+use super::fixtures::{T, component, node, opts, small};
 use crate::view::style::json_text;
-use crate::view::timeline_view::{timeline, timeline_json, timeline_svg, timeline_text};
+use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
 
 pub(super) fn at(ms: u64, what: What) -> Event {
     Event { format_version: EVENT_FORMAT, at: Timestamp(T + ms), run: "r1".to_owned(), what }
 }
 
-fn begin(ms: u64, id: &str) -> Event {
-    at(ms, What::StepStarted { id: id.to_owned(), reason: "does not exist".to_owned() })
+fn ensure(path: &str) -> StepId {
+    StepId::Ensure { path: path.parse().unwrap() }
 }
 
-fn done(ms: u64, id: &str) -> Event {
-    at(ms, What::StepDone { id: id.to_owned(), outcome: "created".to_owned() })
+fn begin(ms: u64, id: StepId) -> Event {
+    at(ms, What::StepStarted { id, reason: StepReason::Missing })
+}
+
+fn done(ms: u64, id: StepId) -> Event {
+    at(ms, What::StepDone { id, outcome: "created".to_owned() })
 }
 
 pub(super) fn phase(ms: u64, of: &str, name: &str, phase: Phase) -> Event {
@@ -38,19 +44,19 @@ pub(super) fn apply_events() -> Vec<Event> {
     let mut events = vec![
         at(0, What::RunStarted { verb: "apply".to_owned(), cluster }),
         at(100, What::Looked { resources: 0, heard: 0, blind: 0 }),
-        begin(150, "ensure here/image/debian-12"),
-        begin(150, "ensure here/network/nodes"),
-        done(400, "ensure here/network/nodes"),
-        done(3_000, "ensure here/image/debian-12"),
+        begin(150, ensure("here/image/debian-12")),
+        begin(150, ensure("here/network/nodes")),
+        done(400, ensure("here/network/nodes")),
+        done(3_000, ensure("here/image/debian-12")),
     ];
     for name in ["masters-1", "masters-2", "masters-3", "agents-1", "agents-2", "public-1"] {
-        let id = format!("ensure here/machine/{name}");
+        let id = ensure(&format!("here/machine/{name}"));
         let later = if name.starts_with('m') { 0 } else { 1_500 };
-        events.push(begin(3_050 + later, &id));
-        events.push(done(4_500 + later, &id));
+        events.push(begin(3_050 + later, id.clone()));
+        events.push(done(4_500 + later, id));
         if name.starts_with('m') {
-            events.push(begin(4_600, &format!("enroll {name}")));
-            events.push(done(7_200, &format!("enroll {name}")));
+            events.push(begin(4_600, StepId::Enroll { node: node(name) }));
+            events.push(done(7_200, StepId::Enroll { node: node(name) }));
             events.push(at(7_300, What::NodeAdmitted { node: node(name) }));
             events.push(at(7_900, What::NodeHeard { node: node(name) }));
         } else if name != "agents-2" {
@@ -59,20 +65,20 @@ pub(super) fn apply_events() -> Vec<Event> {
         if name == "agents-1" {
             let message = "connection reset".to_owned();
             let retry_at = Some(Timestamp(T + 10_000));
-            let id = "publish agents-1@1".to_owned();
+            let id = StepId::Publish { node: node("agents-1"), generation: 1 };
             events.push(at(
                 9_000,
                 What::StepFailed { id, message, hint: Some("look at it".to_owned()), retry_at },
             ));
         }
     }
-    events.push(begin(8_000, "fill masters-1"));
-    let id = "fill masters-1".to_owned();
+    events.push(begin(8_000, StepId::Fill { node: node("masters-1") }));
+    let id = StepId::Fill { node: node("masters-1") };
     events.push(at(9_000, What::StepProgress { id, done: 40 << 20, total: 80 << 20 }));
-    events.push(done(10_000, "fill masters-1"));
+    events.push(done(10_000, StepId::Fill { node: node("masters-1") }));
     for name in ["masters-1", "masters-2", "masters-3"] {
-        events.push(begin(10_050, &format!("publish {name}@1")));
-        events.push(done(10_100, &format!("publish {name}@1")));
+        events.push(begin(10_050, StepId::Publish { node: node(name), generation: 1 }));
+        events.push(done(10_100, StepId::Publish { node: node(name), generation: 1 }));
         events.extend(component_run(10_200, name, "engine"));
         events.extend(component_run(10_900, name, "store"));
         events.extend(component_run(14_200, name, "swarm"));
@@ -84,8 +90,8 @@ pub(super) fn apply_events() -> Vec<Event> {
     events.extend(component_run(20_800, "public-1", "edge"));
     events.push(waiting(20_000));
     let debt = Debt {
-        subject: "agents-2".to_owned(),
-        reason: "its machine is paused".to_owned(),
+        subject: Subject::Node { node: node("agents-2") },
+        reason: FailureReason::MachinePaused,
         since: Timestamp(T + 6_000),
         area: Area::Boot,
     };
@@ -101,8 +107,8 @@ pub(super) fn apply_events() -> Vec<Event> {
 
 pub(super) fn waiting(ms: u64) -> Event {
     let blocked = ["agents-1", "public-1"].map(|name| Blocked {
-        subject: format!("swarm on {name}"),
-        waits_for: "its checks to be ok".to_owned(),
+        subject: Subject::Component { component: component("swarm"), node: node(name) },
+        waits_for: WaitReason::Checks { component: component("swarm") },
         gate: Gate::Agent { again: false },
         since: Timestamp(T + 17_500),
         last_seen: "swarm starting".to_owned(),
@@ -165,8 +171,8 @@ fn many_nodes_share_rows() {
     let mut events = vec![at(0, What::Interrupted)];
     for number in 1..=1000 {
         let name = format!("agents-{number}");
-        events.push(begin(10, &format!("ensure here/machine/{name}")));
-        events.push(done(1_000 + number, &format!("ensure here/machine/{name}")));
+        events.push(begin(10, ensure(&format!("here/machine/{name}"))));
+        events.push(done(1_000 + number, ensure(&format!("here/machine/{name}"))));
         events.push(at(3_000 + number, What::NodeHeard { node: node(&name) }));
         events.extend(component_run(4_000 + number, &name, "engine"));
     }

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::super::contents::{Contents, Rotation};
 use super::super::secret::Secret;
-use super::resting::Place;
+use super::file::Place;
 use super::*;
 
 const JOIN_KEY: &[u8; 32] = b"CANARY-join-key-CANARY-join-key!";
@@ -156,7 +156,7 @@ fn no_error_prints_a_secret() {
         serde_json::json!({ "cluster": PASSPHRASE, "join_key": STANDARD.encode(JOIN_KEY) }),
         serde_json::json!({ String::from_utf8_lossy(JOIN_KEY): PASSPHRASE }),
     ] {
-        resting::seal_instead(&place, contents.to_string().into_bytes());
+        file::seal_instead(&place, contents.to_string().as_bytes());
         let error = place.file().open().expect_err("a refusal");
         assert!(matches!(error, KeyringError::Unreadable { .. }));
         errors.push((all_of(&error), error.remedy()));
@@ -179,7 +179,7 @@ fn no_file_holds_a_secret_in_the_clear() {
     let place = Place::new();
     let file = place.file();
     file.create(NOW, &rng()).expect("a keyring");
-    let token = file.update::<_, EnrolError>(&rng(), |keyring| {
+    let token = file.update::<_, EnrolError>(|keyring| {
         *keyring = planted();
         keyring.offer_token(&name("masters-1"), 1, NOW + HOUR, NOW)
     });

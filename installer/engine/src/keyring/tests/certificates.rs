@@ -225,8 +225,6 @@ fn a_request_whose_signature_does_not_fit_is_refused() {
     }
     let huge = vec![0x30; 20 * 1024];
     assert!(matches!(NodeKey::from_der(&huge), Err(IssueError::RequestTooLarge(20480))));
-    assert!(matches!(NodeKey::from_pem(&"x".repeat(20 * 1024)), Err(IssueError::RequestTooLarge(_))));
-    assert!(matches!(NodeKey::from_pem("nonsense"), Err(IssueError::Request(_))));
 }
 
 fn swap(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {

@@ -2,12 +2,12 @@
 
 mod canary;
 mod certificates;
-mod enrolment;
+mod enrollment;
+mod file;
 mod host_keys;
 mod processes;
-mod resting;
 mod rotation;
-mod streams;
+mod stock_age;
 
 use std::collections::BTreeSet;
 

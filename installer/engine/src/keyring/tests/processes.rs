@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use super::resting::Place;
+use super::file::Place;
 use super::*;
 
 const FOLDER: &str = "CASTRUM_TEST_KEYRING_FOLDER";
@@ -50,10 +50,10 @@ impl Drop for Offerer {
 #[ignore = "the other tests of this file start it as a process of its own"]
 fn a_process_that_offers_tokens() {
     let variable = |name| std::env::var(name).expect("set by the test that starts this");
-    let file = resting::file_in(Path::new(&variable(FOLDER)));
+    let file = file::file_in(Path::new(&variable(FOLDER)));
     for number in 0..variable(COUNT).parse().expect("a number") {
         let node = name(&format!("{}-{number}", variable(GROUP)));
-        file.update::<_, EnrolError>(&rng(), |keyring| keyring.offer_token(&node, 1, NOW + HOUR, NOW))
+        file.update::<_, EnrolError>(|keyring| keyring.offer_token(&node, 1, NOW + HOUR, NOW))
             .expect("a token");
         println!("\noffered {number}");
     }
@@ -96,7 +96,7 @@ fn a_process_killed_at_any_moment_loses_nothing_that_it_said() {
         for number in 0..=last {
             assert!(keyring.enrolment(&name(&format!("{group}-{number}"))).is_some(), "{group}-{number}");
         }
-        let after = place.file().update::<_, EnrolError>(&rng(), |keyring| {
+        let after = place.file().update::<_, EnrolError>(|keyring| {
             keyring.offer_token(&name(&format!("after-{round}")), 1, NOW + HOUR, NOW)
         });
         assert!(after.is_ok(), "the lock ended with its process");

@@ -192,12 +192,12 @@ fn copy(keyring: &Keyring) -> Contents {
 
 #[test]
 fn a_rotation_that_was_begun_survives_the_file_and_goes_on_from_there() {
-    let place = super::resting::Place::new();
+    let place = super::file::Place::new();
     let file = place.file();
     file.create(NOW, &rng()).expect("a keyring");
     let begin = |keyring: &mut Keyring| Ok::<_, KeyringError>(keyring.begin_rotation(NOW, &rng())?);
-    file.update(&rng(), begin).expect("begun");
-    let again = file.update(&rng(), begin).expect_err("it is under way");
+    file.update(begin).expect("begun");
+    let again = file.update(begin).expect_err("it is under way");
     assert!(matches!(again, KeyringError::Keys(IssueError::RotationUnderWay)));
     assert!(again.remedy().contains("castrum apply"), "{}", again.remedy());
     let (one, other) = (file.open().expect("a keyring"), place.file().open().expect("a keyring"));

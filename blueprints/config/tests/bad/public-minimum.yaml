@@ -1,7 +1,0 @@
-apiVersion: castrum/v1
-name: demo
-sites: { here: { provider: sim } }
-groups:
-  masters: { role: master, count: 3 }
-  edges: { role: public-agent, count: 2 }
-limits: { canary: soon, publicMinimum: 2 }

@@ -1,0 +1,5 @@
+//! Integration tests of blueprint parsing and validation.
+
+mod diagnostics;
+mod limits;
+mod schema;

@@ -1,0 +1,6 @@
+//! Read-only queries that combine the desired and the observed state. All planning passes share them.
+
+pub mod members;
+pub(crate) mod nodes;
+pub(crate) mod readiness;
+pub(crate) mod restores;

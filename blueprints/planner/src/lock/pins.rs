@@ -1,0 +1,110 @@
+//! The `pins` section of the lock file.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::manifest::Blob;
+use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, SiteName};
+use castrum_model::package::LockedPackage;
+use serde::{Deserialize, Serialize};
+
+use super::LockedSite;
+
+/// The identity of a cluster, and the versions that it is built from.
+///
+/// A value is pinned by the first `apply` that needs it. After that, versions change through `upgrade` and `rollback`, or when
+/// the stack declares another source.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pins {
+    /// The random ID that labels every resource of the cluster.
+    pub cluster_id: ClusterId,
+    /// The name of the cluster. A blueprint with another name is refused.
+    pub cluster_name: ClusterName,
+    /// The stack.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stack: Option<LockedStack>,
+    /// The node agent binary.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent: Option<Blob>,
+    /// The sites in use. A site that is removed from the blueprint stays here until it is empty.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sites: BTreeMap<SiteName, LockedSite>,
+    /// The machine image of each site whose provider has images.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<SiteName, LockedImage>,
+    /// The images before the last image upgrade, for `rollback --images`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub previous_images: BTreeMap<SiteName, LockedImage>,
+    /// The packages and the bundle of each component.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub components: BTreeMap<ComponentName, LockedComponent>,
+    /// The components that the last upgrade changed, as they were before it, for `rollback`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub previous_components: BTreeMap<ComponentName, LockedComponent>,
+}
+
+impl Pins {
+    pub(super) fn new(cluster_id: ClusterId, cluster_name: ClusterName) -> Self {
+        Self {
+            cluster_id,
+            cluster_name,
+            stack: None,
+            agent: None,
+            sites: BTreeMap::new(),
+            images: BTreeMap::new(),
+            previous_images: BTreeMap::new(),
+            components: BTreeMap::new(),
+            previous_components: BTreeMap::new(),
+        }
+    }
+
+    /// Restores the images from before the last image upgrade, and returns the sites whose image changed. The previous images
+    /// are consumed, so a second rollback does not undo the first.
+    pub fn roll_back_images(&mut self) -> BTreeSet<SiteName> {
+        let mut changed = BTreeSet::new();
+        for (site, image) in std::mem::take(&mut self.previous_images) {
+            if self.images.insert(site.clone(), image).is_some() {
+                changed.insert(site);
+            }
+        }
+        changed
+    }
+}
+
+/// The stack that was resolved.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockedStack {
+    /// Its name.
+    pub name: String,
+    /// Its version.
+    pub version: String,
+    /// The digest of its files.
+    pub digest: Digest,
+}
+
+/// An image of a place's own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LockedImage {
+    /// The release that was looked for, as in `debian-12`.
+    pub release: String,
+    /// The place's own id of it.
+    pub id: String,
+}
+
+/// What a component is made of.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LockedComponent {
+    /// The digest of the source as the stack declares it; another one means that it is resolved anew.
+    pub source: Option<Digest>,
+    /// The release that the packages were taken from; `None`: the nodes' own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<String>,
+    /// The packages, in order of name.
+    #[serde(default)]
+    pub packages: Vec<LockedPackage>,
+    /// The bundle made of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bundle: Option<Blob>,
+}

@@ -1,0 +1,444 @@
+//! The `state` section of the lock file, and its transitions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::availability::PinnedAvailability;
+use castrum_model::manifest::Blob;
+use castrum_model::membership::{Charter, Charters, pinned};
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::{Applied, Irreversible, Machines, Makeup, NodeLifecycle};
+
+/// The facts about a cluster that cannot be observed: members, operations in progress and the applied configuration.
+///
+/// The fields are private and change only through [`ClusterState::apply`], so a preview and a run make the same transitions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterState {
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    masters: BTreeSet<NodeName>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    bootstrap_nodes: BTreeMap<ComponentName, NodeName>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    members: Charters,
+    /// How often the whole cluster was bootstrapped again after losing all masters.
+    #[serde(skip_serializing_if = "castrum_model::manifest::is_first")]
+    cluster_epoch: u64,
+    /// How often each component was bootstrapped again from a backup.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    component_epochs: BTreeMap<ComponentName, u64>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    restores: BTreeMap<ComponentName, PendingRestore>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    cordons: BTreeMap<NodeName, PinnedAvailability>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    lifecycles: BTreeMap<NodeName, NodeLifecycle>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    applied_components: Applied,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    applied_machines: Machines,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    backed_up_changes: Irreversible,
+}
+
+/// A restore in progress. It fixes the snapshot, so that every master gets the same one even if the run is interrupted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PendingRestore {
+    /// A unique ID, which each master reports once it has installed the snapshot.
+    pub id: String,
+    /// The name of the backup.
+    pub backup: String,
+    /// The snapshot in the backup.
+    pub snapshot: Blob,
+}
+
+/// A transition of the [`ClusterState`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StateChange {
+    /// Records the masters that the blueprint declares.
+    SetMasters(BTreeSet<NodeName>),
+    /// Records the bootstrap node of a component before the node is asked to bootstrap, so that this happens only once.
+    SetBootstrapNode {
+        /// The component.
+        component: ComponentName,
+        /// The node.
+        node: NodeName,
+        /// The current bootstrap node to replace. Any other node that is already recorded stays.
+        replaces: Option<NodeName>,
+    },
+    /// Records the members of a component, unless another run has changed them since `members` was derived from them.
+    SetMembers {
+        /// The component.
+        component: ComponentName,
+        /// The next version of the member list.
+        members: Charter,
+    },
+    /// Starts a new epoch after all masters were lost: clears the bootstrap nodes and the members of every component.
+    BeginEpoch,
+    /// Begins a restore. All remaining members count as initial members of the restored component.
+    BeginRestore {
+        /// The component.
+        component: ComponentName,
+        /// The backup to restore.
+        restore: PendingRestore,
+        /// Whether the component is bootstrapped again from the backup, in a new epoch.
+        bootstrap: bool,
+        /// The members to drop because their machines are gone.
+        lost: BTreeSet<NodeName>,
+    },
+    /// Starts a restore over, in a new epoch and with a new bootstrap node.
+    RestartRestore {
+        /// The component.
+        component: ComponentName,
+        /// The ID of the restore. Another restore of the component is not affected.
+        id: String,
+    },
+    /// Forgets a restore that has finished or was abandoned.
+    EndRestore {
+        /// The component.
+        component: ComponentName,
+        /// The ID of the restore. Another restore of the component is not affected.
+        id: String,
+    },
+    /// Cordons or drains a node.
+    Cordon {
+        /// The node.
+        node: NodeName,
+        /// The requested availability.
+        cordon: PinnedAvailability,
+    },
+    /// Lets a node take workload again.
+    Uncordon(NodeName),
+    /// Marks a node's machine for replacement.
+    MarkForReplacement {
+        /// The node.
+        node: NodeName,
+        /// Whether the operator asked for it. This also lifts a cordon, which was meant for the old machine.
+        requested: bool,
+    },
+    /// Records that a marked node is about to be cordoned or deleted. An unmarked node is not affected.
+    BeginReplacement(NodeName),
+    /// Keeps a node's machine after all. If the replacement has begun, a later run uncordons the node.
+    CancelReplacement {
+        /// The node.
+        node: NodeName,
+        /// The current time.
+        at: Timestamp,
+    },
+    /// Returns a node to normal service, after its machine was replaced or it was uncordoned.
+    ClearLifecycle(NodeName),
+    /// Records that a run is about to decommission an undeclared machine.
+    Decommission {
+        /// The node.
+        node: NodeName,
+        /// The current time.
+        at: Timestamp,
+    },
+    /// Records or clears the role that a node keeps until it has a new machine.
+    SetPreviousRole {
+        /// The node.
+        node: NodeName,
+        /// The role that the machine joined with.
+        role: Option<Role>,
+    },
+    /// Forgets the cordon and the decommissioning of a node that is neither declared nor has a machine.
+    ForgetNode(NodeName),
+    /// Records the configurations that are about to be rolled out. Earlier ones are kept until [`Self::EndRollout`].
+    BeginRollout {
+        /// The new configuration of each component.
+        components: BTreeMap<ComponentName, Makeup>,
+        /// The components that no node runs. Their earlier configurations are dropped.
+        undeployed: BTreeSet<ComponentName>,
+    },
+    /// Records the specification of the machines of each group.
+    SetAppliedMachines(Machines),
+    /// Records that a backup was taken before these irreversible changes.
+    RecordBackup(Irreversible),
+    /// Records that the cluster has converged: every node has this configuration and its declared role.
+    EndRollout {
+        /// The configuration of each component.
+        components: BTreeMap<ComponentName, Makeup>,
+        /// The specification of the machines of each group.
+        machines: Machines,
+    },
+    /// Forgets everything except the epochs, after the cluster was destroyed.
+    Reset,
+}
+
+impl ClusterState {
+    /// The masters of the last `apply`.
+    pub fn masters(&self) -> &BTreeSet<NodeName> {
+        &self.masters
+    }
+
+    /// The node that bootstraps each clustered component. The other nodes join through it.
+    pub fn bootstrap_nodes(&self) -> &BTreeMap<ComponentName, NodeName> {
+        &self.bootstrap_nodes
+    }
+
+    /// The members of each component whose membership Castrum manages, and the change in progress.
+    pub fn members(&self) -> &Charters {
+        &self.members
+    }
+
+    /// The restores that have begun and are not yet installed on every master.
+    pub fn restores(&self) -> &BTreeMap<ComponentName, PendingRestore> {
+        &self.restores
+    }
+
+    /// The nodes that the operator has cordoned or drained.
+    pub fn cordons(&self) -> &BTreeMap<NodeName, PinnedAvailability> {
+        &self.cordons
+    }
+
+    /// The nodes that are being replaced, moved or decommissioned.
+    pub fn lifecycles(&self) -> &BTreeMap<NodeName, NodeLifecycle> {
+        &self.lifecycles
+    }
+
+    /// Every configuration of each component that a node may still run, the newest last.
+    pub fn applied_components(&self) -> &Applied {
+        &self.applied_components
+    }
+
+    /// The specification that the machines of each group were created with.
+    pub fn applied_machines(&self) -> &Machines {
+        &self.applied_machines
+    }
+
+    /// The irreversible changes in progress for which a backup has been taken.
+    pub fn backed_up_changes(&self) -> &Irreversible {
+        &self.backed_up_changes
+    }
+
+    /// How often a component was bootstrapped again. The number never decreases.
+    pub fn epoch(&self, component: &ComponentName) -> u64 {
+        self.cluster_epoch + self.component_epochs.get(component).copied().unwrap_or_default()
+    }
+
+    /// Whether the machine of `node` is marked for replacement.
+    pub fn is_replaced(&self, node: &NodeName) -> bool {
+        self.lifecycles.get(node).is_some_and(NodeLifecycle::is_replaced)
+    }
+
+    /// The nodes whose machines are marked for replacement.
+    pub fn replaced_nodes(&self) -> BTreeSet<&NodeName> {
+        self.lifecycles
+            .iter()
+            .filter(|(_, lifecycle)| lifecycle.is_replaced())
+            .map(|(node, _)| node)
+            .collect()
+    }
+
+    /// The nodes that a run has started to decommission, and when.
+    pub fn decommissioned_nodes(&self) -> impl Iterator<Item = (&NodeName, Timestamp)> {
+        self.lifecycles.iter().filter_map(|(node, lifecycle)| Some((node, lifecycle.decommissioned_at()?)))
+    }
+
+    /// The nodes whose machines joined with another role than the declared one, and that role.
+    pub fn previous_roles(&self) -> impl Iterator<Item = (&NodeName, Role)> {
+        self.lifecycles.iter().filter_map(|(node, lifecycle)| Some((node, lifecycle.previous_role()?)))
+    }
+
+    /// Makes one transition. A change whose precondition no longer holds, because another run was first, does nothing. A caller
+    /// that depends on the result reads the state afterwards.
+    pub fn apply(&mut self, change: StateChange) {
+        match change {
+            StateChange::SetMasters(masters) => self.masters = masters,
+            StateChange::SetBootstrapNode { component, node, replaces } => {
+                if self
+                    .bootstrap_nodes
+                    .get(&component)
+                    .is_none_or(|current| Some(current) == replaces.as_ref())
+                {
+                    self.bootstrap_nodes.insert(component, node);
+                }
+            }
+            StateChange::SetMembers { component, members } => {
+                pinned(&mut self.members, &component, &members);
+            }
+            StateChange::BeginEpoch => {
+                self.bootstrap_nodes.clear();
+                self.cluster_epoch += 1;
+                for members in self.members.values_mut() {
+                    // The serial keeps growing, so that an answer to an old request is never taken for a new one.
+                    *members = Charter { serial: members.serial + 1, ..Charter::default() };
+                }
+            }
+            StateChange::BeginRestore { component, restore, bootstrap, lost } => {
+                if let Some(members) = self.members.get_mut(&component) {
+                    *members = members.begun_anew();
+                    if !lost.is_empty() {
+                        *members = members.without(&lost);
+                    }
+                }
+                self.restores.insert(component.clone(), restore);
+                if bootstrap {
+                    self.begin_component_epoch(component);
+                }
+            }
+            StateChange::RestartRestore { component, id } => {
+                if let Some(restore) = self.restores.get_mut(&component).filter(|restore| restore.id == id) {
+                    restore.id.push_str("-again");
+                    self.begin_component_epoch(component);
+                }
+            }
+            StateChange::EndRestore { component, id } => {
+                self.restores.retain(|name, restore| *name != component || restore.id != id);
+            }
+            StateChange::Cordon { node, cordon } => {
+                self.cordons.insert(node, cordon);
+            }
+            StateChange::Uncordon(node) => {
+                self.cordons.remove(&node);
+            }
+            StateChange::MarkForReplacement { node, requested } => {
+                if requested {
+                    self.cordons.remove(&node);
+                }
+                let current = self.lifecycles.get(&node);
+                let requested = requested || current.is_some_and(NodeLifecycle::is_requested);
+                let previous_role = current.and_then(NodeLifecycle::previous_role);
+                let decommissioned_at = current.and_then(NodeLifecycle::decommissioned_at);
+                let next = match current {
+                    Some(NodeLifecycle::Replacing { .. }) => {
+                        NodeLifecycle::Replacing { requested, previous_role }
+                    }
+                    _ => NodeLifecycle::ReplacementPending { requested, previous_role, decommissioned_at },
+                };
+                self.lifecycles.insert(node, next);
+            }
+            StateChange::BeginReplacement(node) => {
+                if let Some(&NodeLifecycle::ReplacementPending { requested, previous_role, .. }) =
+                    self.lifecycles.get(&node)
+                {
+                    self.lifecycles.insert(node, NodeLifecycle::Replacing { requested, previous_role });
+                }
+            }
+            StateChange::CancelReplacement { node, at } => {
+                let since = match self.lifecycles.remove(&node) {
+                    Some(NodeLifecycle::Replacing { .. }) => Some(at),
+                    other => other.as_ref().and_then(NodeLifecycle::decommissioned_at),
+                };
+                self.set_decommissioned_at(node, since);
+            }
+            StateChange::ClearLifecycle(node) => {
+                self.lifecycles.remove(&node);
+            }
+            StateChange::Decommission { node, at } => self.set_decommissioned_at(node, Some(at)),
+            StateChange::SetPreviousRole { node, role } => self.set_previous_role(node, role),
+            StateChange::ForgetNode(node) => {
+                self.cordons.remove(&node);
+                self.set_decommissioned_at(node, None);
+            }
+            StateChange::BeginRollout { components, undeployed } => {
+                self.applied_components.retain(|name, _| !undeployed.contains(name));
+                for (name, config) in components {
+                    let applied = self.applied_components.entry(name).or_default();
+                    applied.retain(|earlier| *earlier != config);
+                    applied.push(config);
+                }
+            }
+            StateChange::SetAppliedMachines(machines) => self.applied_machines = machines,
+            StateChange::RecordBackup(changes) => self.backed_up_changes.extend(changes),
+            StateChange::EndRollout { components, machines } => {
+                self.applied_components =
+                    components.into_iter().map(|(name, config)| (name, vec![config])).collect();
+                self.applied_machines = machines;
+                self.backed_up_changes.clear();
+                self.lifecycles = std::mem::take(&mut self.lifecycles)
+                    .into_iter()
+                    .filter_map(|(node, lifecycle)| {
+                        Some((node, lifecycle.with(None, lifecycle.decommissioned_at())?))
+                    })
+                    .collect();
+            }
+            StateChange::Reset => {
+                let component_epochs = std::mem::take(&mut self.component_epochs);
+                *self = Self { cluster_epoch: self.cluster_epoch, component_epochs, ..Self::default() };
+            }
+        }
+    }
+
+    fn begin_component_epoch(&mut self, component: ComponentName) {
+        self.bootstrap_nodes.remove(&component);
+        *self.component_epochs.entry(component).or_default() += 1;
+    }
+
+    fn set_previous_role(&mut self, node: NodeName, role: Option<Role>) {
+        let next = match self.lifecycles.remove(&node) {
+            Some(current) => current.with(role, current.decommissioned_at()),
+            None => NodeLifecycle::unmarked(role, None),
+        };
+        self.lifecycles.extend(next.map(|next| (node, next)));
+    }
+
+    fn set_decommissioned_at(&mut self, node: NodeName, at: Option<Timestamp>) {
+        let next = match self.lifecycles.remove(&node) {
+            Some(current) => current.with(current.previous_role(), at),
+            None => NodeLifecycle::unmarked(None, at),
+        };
+        self.lifecycles.extend(next.map(|next| (node, next)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lock::Lock;
+
+    fn node() -> NodeName {
+        "agents-1".parse().unwrap()
+    }
+
+    /// Applies `changes` to an empty state, and returns the node's lifecycle after a round trip through the file format.
+    fn lifecycle_after(changes: &[&StateChange]) -> Option<NodeLifecycle> {
+        let mut lock = Lock::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap());
+        for &change in changes {
+            lock.state.apply(change.clone());
+        }
+        assert_eq!(Lock::from_text(&lock.to_text()).as_ref(), Ok(&lock));
+        lock.state.lifecycles.get(&node()).copied()
+    }
+
+    #[test]
+    fn a_cancelled_replacement_remembers_that_the_node_may_be_cordoned() {
+        let mark = StateChange::MarkForReplacement { node: node(), requested: false };
+        let begin = StateChange::BeginReplacement(node());
+        let cancel = StateChange::CancelReplacement { node: node(), at: Timestamp(2) };
+        let decommission = StateChange::Decommission { node: node(), at: Timestamp(1) };
+        let since = |at| Some(NodeLifecycle::Decommissioning { since: Timestamp(at) });
+        assert_eq!(lifecycle_after(&[&mark, &cancel]), None);
+        assert_eq!(lifecycle_after(&[&mark, &begin, &cancel]), since(2));
+        assert_eq!(lifecycle_after(&[&decommission, &mark, &cancel]), since(1));
+        assert_eq!(lifecycle_after(&[&mark, &decommission, &cancel]), since(1));
+    }
+
+    #[test]
+    fn marking_a_node_again_keeps_the_request_the_role_and_the_progress() {
+        let mark = |requested| StateChange::MarkForReplacement { node: node(), requested };
+        let role = StateChange::SetPreviousRole { node: node(), role: Some(Role::Agent) };
+        let begin = StateChange::BeginReplacement(node());
+        assert_eq!(
+            lifecycle_after(&[&role, &mark(true), &begin, &mark(false)]),
+            Some(NodeLifecycle::Replacing { requested: true, previous_role: Some(Role::Agent) })
+        );
+        let end = StateChange::ClearLifecycle(node());
+        assert_eq!(lifecycle_after(&[&mark(true), &end, &begin]), None, "another run has replaced it");
+    }
+
+    #[test]
+    fn a_moving_node_keeps_its_role_until_the_rollout_ends() {
+        let role = StateChange::SetPreviousRole { node: node(), role: Some(Role::Agent) };
+        let decommission = StateChange::Decommission { node: node(), at: Timestamp(1) };
+        let end = StateChange::EndRollout { components: BTreeMap::new(), machines: Machines::new() };
+        assert_eq!(
+            lifecycle_after(&[&role, &decommission]),
+            Some(NodeLifecycle::Moving { previous_role: Role::Agent, decommissioned_at: Some(Timestamp(1)) })
+        );
+        assert_eq!(lifecycle_after(&[&role, &end]), None);
+        assert_eq!(lifecycle_after(&[&role, &decommission, &end, &StateChange::ForgetNode(node())]), None);
+    }
+}

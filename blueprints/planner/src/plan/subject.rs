@@ -1,0 +1,197 @@
+//! Identifiers of steps, and of the objects that waits and failures are about.
+
+use std::fmt;
+
+use castrum_model::availability::Leave;
+use castrum_model::keys::Stage;
+use castrum_model::names::{ComponentName, NodeName, ResourcePath, SiteName};
+use serde::{Deserialize, Serialize};
+
+/// Identifies a step. The same step has the same id in every round.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the message of each variant describes it")]
+pub enum StepId {
+    Ensure { path: ResourcePath },
+    Remove { path: ResourcePath },
+    Enroll { node: NodeName },
+    Readmit { node: NodeName },
+    Fill { node: NodeName },
+    Found { component: ComponentName },
+    Charter { component: ComponentName, serial: u64 },
+    EndRestore { component: ComponentName },
+    RestoreAgain { component: ComponentName },
+    Renew { node: NodeName },
+    TurnKeys { from: Stage },
+    EndReplacement { node: NodeName },
+    Leave { node: NodeName, leave: Leave },
+    Publish { node: NodeName, generation: u64 },
+
+    // The engine runs these before it plans.
+    CheckPackages,
+    ResolvePackages,
+    BuildBundles,
+    Transfer { label: String },
+}
+
+impl StepId {
+    /// The node that the id names, directly or by its machine.
+    pub fn node(&self) -> Option<NodeName> {
+        match self {
+            Self::Ensure { path } | Self::Remove { path } => path.node(),
+            Self::Enroll { node }
+            | Self::Readmit { node }
+            | Self::Fill { node }
+            | Self::Renew { node }
+            | Self::EndReplacement { node }
+            | Self::Leave { node, .. }
+            | Self::Publish { node, .. } => Some(node.clone()),
+            _ => None,
+        }
+    }
+
+    /// The component that the id names.
+    pub fn component(&self) -> Option<&ComponentName> {
+        match self {
+            Self::Found { component }
+            | Self::Charter { component, .. }
+            | Self::EndRestore { component }
+            | Self::RestoreAgain { component } => Some(component),
+            _ => None,
+        }
+    }
+
+    /// The text of the id, with `nodes` in place of the name of its node.
+    pub fn describe(&self, nodes: &str) -> String {
+        match self {
+            Self::Ensure { path } => format!("ensure {}", describe_path(path, nodes)),
+            Self::Remove { path } => format!("remove {}", describe_path(path, nodes)),
+            Self::Enroll { .. } => format!("enroll {nodes}"),
+            Self::Readmit { .. } => format!("readmit {nodes}"),
+            Self::Fill { .. } => format!("fill {nodes}"),
+            Self::Found { component } => format!("found {component}"),
+            Self::Charter { component, serial } => format!("members of {component}@{serial}"),
+            Self::EndRestore { component } => format!("end restore of {component}"),
+            Self::RestoreAgain { component } => format!("restore {component} again"),
+            Self::Renew { .. } => format!("renew {nodes}"),
+            Self::TurnKeys { from } => format!("turn keys from {}", from.as_str()),
+            Self::EndReplacement { .. } => format!("end replacement of {nodes}"),
+            Self::Leave { leave, .. } => match leave {
+                Leave::Cordon => format!("cordon {nodes}"),
+                Leave::Drain => format!("drain {nodes}"),
+                Leave::Force => format!("forget {nodes}"),
+                Leave::Stay => format!("keep {nodes}"),
+            },
+            Self::Publish { generation, .. } => format!("publish {nodes}@{generation}"),
+            Self::CheckPackages => "look for newer packages".to_owned(),
+            Self::ResolvePackages => "resolve packages".to_owned(),
+            Self::BuildBundles => "fetch and bundle components".to_owned(),
+            Self::Transfer { label } => label.clone(),
+        }
+    }
+}
+
+impl fmt::Display for StepId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.describe(self.node().as_ref().map_or("", NodeName::as_str)))
+    }
+}
+
+/// The object that a wait or a failure is about.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the message of each variant describes it")]
+pub enum Subject {
+    Step { step: StepId },
+    Resource { path: ResourcePath },
+    Site { site: SiteName },
+    Node { node: NodeName },
+    Agent { node: NodeName },
+    AgentUpdate { node: NodeName },
+    Preflight { node: NodeName },
+    Component { component: ComponentName, node: NodeName },
+    Change { node: NodeName },
+    Replacement { node: NodeName },
+    Workload { node: NodeName },
+    Keys { node: NodeName },
+    Members { component: ComponentName },
+    Restore { component: ComponentName },
+    Certificates,
+}
+
+impl Subject {
+    /// The node that the subject names, directly or by its machine.
+    pub fn node(&self) -> Option<NodeName> {
+        match self {
+            Self::Step { step } => step.node(),
+            Self::Resource { path } => path.node(),
+            Self::Node { node }
+            | Self::Agent { node }
+            | Self::AgentUpdate { node }
+            | Self::Preflight { node }
+            | Self::Component { node, .. }
+            | Self::Change { node }
+            | Self::Replacement { node }
+            | Self::Workload { node }
+            | Self::Keys { node } => Some(node.clone()),
+            Self::Site { .. } | Self::Members { .. } | Self::Restore { .. } | Self::Certificates => None,
+        }
+    }
+
+    /// The component that the subject names.
+    pub fn component(&self) -> Option<&ComponentName> {
+        match self {
+            Self::Step { step } => step.component(),
+            Self::Component { component, .. } | Self::Members { component } | Self::Restore { component } => {
+                Some(component)
+            }
+            _ => None,
+        }
+    }
+
+    /// The resource that the subject names.
+    pub fn resource(&self) -> Option<&ResourcePath> {
+        match self {
+            Self::Resource { path }
+            | Self::Step { step: StepId::Ensure { path } | StepId::Remove { path } } => Some(path),
+            _ => None,
+        }
+    }
+
+    /// The text of the subject, with `nodes` in place of the name of its node. Views use it to show many nodes in one line.
+    pub fn describe(&self, nodes: &str) -> String {
+        match self {
+            Self::Step { step } => step.describe(nodes),
+            Self::Resource { path } => describe_path(path, nodes),
+            Self::Site { site } => format!("site {site}"),
+            Self::Node { .. } => nodes.to_owned(),
+            Self::Agent { .. } => format!("node {nodes}"),
+            Self::AgentUpdate { .. } => format!("agent of {nodes}"),
+            Self::Preflight { .. } => format!("preflight of {nodes}"),
+            Self::Component { component, .. } => format!("{component} on {nodes}"),
+            Self::Change { .. } => format!("change of {nodes}"),
+            Self::Replacement { .. } => format!("replacement of {nodes}"),
+            Self::Workload { .. } => format!("workload on {nodes}"),
+            Self::Keys { .. } => format!("keys of {nodes}"),
+            Self::Members { component } => format!("members of {component}"),
+            Self::Restore { component } => format!("restore of {component}"),
+            Self::Certificates => "certificates".to_owned(),
+        }
+    }
+}
+
+impl From<StepId> for Subject {
+    fn from(step: StepId) -> Self {
+        Self::Step { step }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.describe(self.node().as_ref().map_or("", NodeName::as_str)))
+    }
+}
+
+fn describe_path(path: &ResourcePath, nodes: &str) -> String {
+    path.node().map_or_else(|| path.to_string(), |_| format!("{}/{}/{nodes}", path.site, path.kind))
+}

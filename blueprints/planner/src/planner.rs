@@ -1,0 +1,62 @@
+//! Computes the next round of a plan. The same input always gives the same plan.
+//!
+//! ```text
+//! resources ──▶ machines ──▶ enrolled agents ──▶ artifacts on the masters ──▶ components, wave by wave
+//! ```
+//!
+//! Work that depends on a value that is not known yet is reported as blocked and is planned in a later round. A failed node
+//! is reported, and does not block the other nodes.
+
+use castrum_config::render::RenderError;
+use castrum_model::names::Timestamp;
+
+use crate::desired::Desired;
+use crate::draft::Draft;
+use crate::infra::{enrollment, removal, resources};
+use crate::observed::Observed;
+use crate::plan::Plan;
+use crate::rollout;
+use crate::rollout::manifests::RenderCache;
+use crate::rollout::{artifacts, availability, keys};
+
+/// Plans the next round. Linear in nodes.
+pub fn plan(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Plan, RenderError> {
+    Planner { rendered: RenderCache::default() }.plan(desired, observed, now)
+}
+
+/// Plans round after round, and keeps what it rendered as long as it stays the same. The plans are those of [`plan`].
+#[derive(Debug)]
+pub struct Planner {
+    rendered: RenderCache,
+}
+
+impl Default for Planner {
+    fn default() -> Self {
+        Self { rendered: RenderCache::for_many() }
+    }
+}
+
+impl Planner {
+    /// Plans the next round.
+    pub fn plan(
+        &mut self,
+        desired: &Desired,
+        observed: &Observed,
+        now: Timestamp,
+    ) -> Result<Plan, RenderError> {
+        let desired = &*desired.as_seen(observed);
+        let mut draft = Draft::new(desired, observed, now);
+        resources::plan(&mut draft);
+        let leave = removal::plan(&mut draft);
+        let standings = enrollment::plan(&mut draft);
+        keys::renew(&mut draft, &standings);
+        let depot = artifacts::plan(&mut draft, &standings);
+        rollout::plan(&mut draft, &standings, depot, &leave, &mut self.rendered)?;
+        draft.end_vain_waits();
+        let plan = draft.finish();
+        Ok(match &desired.only {
+            Some(node) => availability::only(plan, node, &desired.agent),
+            None => plan,
+        })
+    }
+}

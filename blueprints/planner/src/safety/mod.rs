@@ -1,0 +1,8 @@
+//! Checks that stop a run: unsafe disruptions, failed preflight checks, and waits that cannot end.
+
+pub(crate) mod crash_loop;
+pub(crate) mod disruption;
+pub(crate) mod preflight;
+pub(crate) mod progress;
+
+pub use disruption::{Breach, Notice, Proof, Rule, prove};

@@ -1,0 +1,72 @@
+//! `castrum backup` and `restore`.
+
+use castrum_engine::clock::SystemClock;
+use castrum_engine::ops::{self, BackupList, BackupOptions, Context, Error, ErrorClass, RestoreOptions};
+use castrum_provider::Clock as _;
+
+use super::apply::summarize;
+use super::load;
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::interrupt::interruptible;
+use crate::output::{note, opts, print, print_json};
+use crate::terminal::Terminal;
+use crate::view::backup::{backups_json, backups_text};
+
+/// `castrum backup`.
+pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
+    match &args.command {
+        None => unless_stopped(Box::pin(take(&args.take, global))).await,
+        Some(args::BackupCommand::List(args)) => {
+            show(&ops::list_backups(&Context::load(&args.blueprint.file)?, args.from.as_deref())?, global);
+            Ok(exit::SUCCESS)
+        }
+        Some(args::BackupCommand::Verify(args)) => unless_stopped(Box::pin(verify(args, global))).await,
+    }
+}
+
+/// Abandons `work` at the first Ctrl-C, which leaves no partial backup.
+async fn unless_stopped(work: impl Future<Output = Result<(), Error>>) -> Result<u8, Error> {
+    let cancel = interruptible("\nstopping: nothing is kept of a backup that is not whole\n");
+    tokio::select! {
+        result = work => result.map(|()| exit::SUCCESS),
+        () = cancel.wait() => Ok(ErrorClass::Interrupted.code()),
+    }
+}
+
+async fn take(args: &args::BackupTake, global: &Global) -> Result<(), Error> {
+    let options = BackupOptions { directory: args.to.as_deref(), keep: args.keep, verify: !args.no_verify };
+    let taken = ops::take_backups(&load(&args.blueprint.file)?, &Terminal::new(global), options).await?;
+    show(&taken, global);
+    Ok(())
+}
+
+async fn verify(args: &args::BackupVerify, global: &Global) -> Result<(), Error> {
+    let context = load(&args.blueprint.file)?;
+    let verified =
+        ops::verify_backups(&context, &Terminal::new(global), args.from.as_deref(), &args.names).await?;
+    match global.output {
+        Format::Table => note("what they hold is what was taken\n"),
+        _ => show(&verified, global),
+    }
+    Ok(())
+}
+
+fn show(list: &BackupList, global: &Global) {
+    match global.output {
+        Format::Table => print(&backups_text(&list.backups, &list.store, &opts(global, SystemClock.now()))),
+        format => print_json(&backups_json(&list.backups, &list.store), format),
+    }
+}
+
+/// `castrum restore`.
+pub async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
+    let context = load(&args.blueprint.file)?;
+    let options = RestoreOptions {
+        backups: args.backups.clone(),
+        from: args.from.clone(),
+        from_cluster: args.from_cluster.clone(),
+    };
+    let result = ops::restore(&context, &Terminal::approving(global, args.yes), &options).await?;
+    Ok(summarize(&context, &result, global))
+}

@@ -1,0 +1,82 @@
+//! `castrum events` and `timeline`.
+
+use castrum_engine::clock::SystemClock;
+use castrum_engine::ops::{self, Context, Error, ErrorClass, JournalWatch};
+use castrum_model::names::{NodeName, Timestamp};
+use castrum_planner::event::{Event, What};
+use castrum_provider::Clock as _;
+
+use super::parse;
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::output::{self, note, opts, print, print_json, print_lines};
+use crate::terminal::Terminal;
+use crate::view::events::{EventFilter, event_line, events_ndjson, events_text};
+use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
+
+/// `castrum events`.
+pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
+    let terminal = Terminal::new(global);
+    let project = ops::journal_project(&args.blueprint.file, &terminal)?;
+    let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
+    let mut filter = EventFilter { node, ..EventFilter::default() };
+    let mut events = ops::read_events(&project, &terminal)?;
+    if !args.all {
+        filter.run = events.last().map(|event| event.run.clone());
+    }
+    show(&events, &filter, global);
+    if !args.follow {
+        return Ok(exit::SUCCESS);
+    }
+    let changed = JournalWatch::of(&project)?;
+    loop {
+        // A run that begins now is followed too.
+        filter.run = None;
+        changed.wait().await;
+        let newer = ops::read_events(&project, &terminal)?;
+        let fresh = newer.get(events.len()..).unwrap_or_default();
+        let started = newer.iter().rfind(|event| matches!(event.what, What::RunStarted { .. }));
+        let started = started.map_or(Timestamp(0), |event| event.at);
+        match global.output {
+            Format::Table => {
+                let lines = fresh.iter().filter(|event| filter.matches(event));
+                let lines: Vec<String> =
+                    lines.filter_map(|event| event_line(event, started, &opts(global, event.at))).collect();
+                for line in lines {
+                    print(&format!("{line}\n"));
+                }
+            }
+            format => print_lines(&events_ndjson(fresh, &filter), format),
+        }
+        if output::write_error().is_some() {
+            return Ok(exit::SUCCESS);
+        }
+        events = newer;
+    }
+}
+
+fn show(events: &[Event], filter: &EventFilter, global: &Global) {
+    match global.output {
+        Format::Table if events.is_empty() => note("there are no events yet\n"),
+        Format::Table => print(&events_text(events, filter, &opts(global, SystemClock.now()))),
+        format => print_lines(&events_ndjson(events, filter), format),
+    }
+}
+
+/// `castrum timeline`.
+pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error> {
+    let context = Context::load(&args.blueprint.file)?;
+    let run = ops::find_run(ops::read_events(&context.project, &Terminal::new(global))?, args.run.as_deref());
+    let timeline = run.and_then(|run| timeline(&run, Some(&context.stack))).ok_or_else(|| {
+        Error::new(ErrorClass::Other, "there is no such run in the journal")
+            .hint("`castrum events --all` lists the runs")
+    })?;
+    if let Some(path) = &args.svg {
+        ops::write_file(path, timeline_svg(&timeline).as_bytes(), 0o644)?;
+    }
+    match global.output {
+        Format::Table => print(&timeline_text(&timeline, &opts(global, SystemClock.now()))),
+        format => print_json(&timeline_json(&timeline), format),
+    }
+    Ok(exit::SUCCESS)
+}

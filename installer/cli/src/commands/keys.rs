@@ -1,0 +1,74 @@
+//! `castrum keys` and `admin-cert`.
+
+use castrum_engine::ops::{self, AdminCert, AdminCertOptions, Context, Error, ErrorClass, KeyList};
+use castrum_transport::command_line;
+use serde_json::json;
+
+use super::apply::summarize;
+use super::load;
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::output::{note, opts, print, print_json};
+use crate::terminal::Terminal;
+use crate::view::keys::{KeysView, keys_json, keys_text};
+
+/// `castrum keys`.
+pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
+    match &args.command {
+        None => list(&Context::load(args.file())?, global).await,
+        Some(args::KeysCommand::Rotate(rotate)) => {
+            let context = load(args.file())?;
+            let result = ops::rotate_keys(&context, &Terminal::approving(global, rotate.yes)).await?;
+            Ok(summarize(&context, &result, global))
+        }
+        Some(args::KeysCommand::Reseal(reseal)) => {
+            ops::reseal_keyring(&Context::load(args.file())?, &Terminal::approving(global, reseal.yes))?;
+            note("sealed anew\n");
+            Ok(exit::SUCCESS)
+        }
+    }
+}
+
+async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
+    let KeyList { preview, keyring, facts } = ops::list_keys(context, &Terminal::new(global)).await?;
+    let (keys, observed, now) = (&preview.desired.keys, &preview.observed, preview.clock.now());
+    let view = KeysView { keys, facts: &facts, begun: keyring.rotation_begun(), keyring: &keyring, observed };
+    match global.output {
+        Format::Table => print(&keys_text(&view, &opts(global, now))),
+        format => print_json(&keys_json(&view, now), format),
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// `castrum admin-cert`.
+pub async fn admin_cert(args: &args::AdminCert, global: &Global) -> Result<u8, Error> {
+    let options = AdminCertOptions { user: &args.user, ttl: args.ttl, directory: &args.out };
+    let issued = ops::issue_admin_cert(&Context::load(&args.blueprint.file)?, options).await?;
+    if global.output != Format::Table {
+        print_json(&json!(issued), global.output);
+        return Ok(exit::SUCCESS);
+    }
+    let AdminCert { user, expires, certificate, key, ca, routers, .. } = issued;
+
+    print(&format!(
+        "user         {user}\nexpires      {expires}\ncertificate  {certificate}\nkey          {key}\nca           {ca}\n"
+    ));
+    if let Some(router) = routers.first() {
+        let url = format!("{}/health", router.url);
+        let mut curl = vec!["curl", "--cacert", &ca, "--cert", &certificate, "--key", &key];
+        curl.extend(router.resolve.iter().flat_map(|resolve| ["--resolve", resolve]));
+        curl.push(&url);
+        example("Call the admin router", &curl)?;
+    }
+    let bundle = args.out.join("admin.p12").display().to_string();
+    let export = ["openssl", "pkcs12", "-export", "-in", &certificate, "-inkey", &key, "-out", &bundle];
+    example("For a browser, import the CA and the file that this command creates", &export)?;
+    Ok(exit::SUCCESS)
+}
+
+/// Prints a shell command on standard error.
+fn example(title: &str, words: &[&str]) -> Result<(), Error> {
+    let line = command_line(words).map_err(|error| Error::of(ErrorClass::Other, &error))?;
+    note(&format!("\n{title}:\n  {line}\n"));
+    Ok(())
+}

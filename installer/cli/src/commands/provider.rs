@@ -1,0 +1,66 @@
+//! `castrum provider list` and `check`.
+
+use std::collections::BTreeMap;
+
+use castrum_engine::clock::SystemClock;
+use castrum_engine::ops::{self, Error, ErrorClass, ProviderCheckOptions, ProviderCheckResult};
+use castrum_provider::Clock as _;
+use castrum_provider::conformance::Verdict;
+use serde_json::{Value, json};
+
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::output::{note, opts, print, print_json};
+use crate::terminal::Terminal;
+use crate::view::provider::{listed_json, listed_text, verdict_text};
+
+/// `castrum provider list`.
+pub async fn list(global: &Global) -> Result<u8, Error> {
+    let providers = ops::list_providers().await?;
+    match global.output {
+        Format::Table => print(&listed_text(&providers, &opts(global, SystemClock.now()))),
+        format => print_json(&listed_json(&providers), format),
+    }
+    Ok(exit::SUCCESS)
+}
+
+/// `castrum provider check`.
+pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Error> {
+    let options = ProviderCheckOptions {
+        name: &args.name,
+        unreachable: settings(&args.unreachable)?,
+        settings: settings(&args.settings)?,
+        site: args.blueprint.as_deref().zip(args.site.as_deref()),
+    };
+    let stopping = "\nstopping: what was made is removed; Ctrl-C again leaves at once\n";
+    let terminal = Terminal { stopping, ..Terminal::approving(global, args.yes) };
+    let ProviderCheckResult { outcomes, cleanup } = ops::check_provider(&terminal, options).await?;
+    let Some(outcomes) = outcomes else {
+        note("\nstopped; what was made is removed again\n");
+        return cleanup.map(|()| ErrorClass::Interrupted.code());
+    };
+    if global.output != Format::Table {
+        let left = cleanup.as_ref().err().map(|error| &error.message);
+        let document =
+            json!({ "format_version": 1, "provider": args.name, "checks": outcomes, "left_over": left });
+        print_json(&document, global.output);
+    }
+    note(&verdict_text(&args.name, &outcomes));
+    cleanup?;
+    let failed = outcomes.iter().any(|outcome| matches!(outcome.verdict, Verdict::Failed(_)));
+    Ok(if failed { ErrorClass::Other.code() } else { exit::SUCCESS })
+}
+
+fn settings(given: &[String]) -> Result<BTreeMap<String, Value>, Error> {
+    let mut settings = BTreeMap::new();
+    for text in given {
+        let Some((key, value)) = text.split_once('=').filter(|(key, _)| !key.is_empty()) else {
+            return Err(
+                Error::new(ErrorClass::Usage, format!("`{text}` is no setting")).hint("write KEY=VALUE")
+            );
+        };
+        let value = serde_json::from_str(value).unwrap_or_else(|_| value.into());
+        settings.insert(key.to_owned(), value);
+    }
+    Ok(settings)
+}

@@ -1,0 +1,43 @@
+//! `castrum recover`, `forget` and `unlock`: commands that repair a project's state.
+
+use castrum_engine::ops::{self, Context, Error};
+use castrum_engine::state::told;
+
+use super::load;
+use crate::args::{self, Format, Global};
+use crate::exit;
+use crate::output::{note, note_opts};
+use crate::terminal::Terminal;
+use crate::view::recover::recovered_text;
+
+/// `castrum recover`.
+pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error> {
+    let context = load(&args.blueprint.file)?;
+    let terminal =
+        Terminal { accept_host_keys: args.accept_host_keys, ..Terminal::approving(global, args.yes) };
+    let Some(run) = ops::recover(&context, &terminal).await? else { return Ok(exit::SUCCESS) };
+    if global.output == Format::Table {
+        let blueprint = args.blueprint.file.display().to_string();
+        note(&recovered_text(
+            &run.outcome.plan,
+            &blueprint,
+            run.failure.is_none(),
+            &note_opts(global, run.ended_at),
+        ));
+    }
+    Ok(run.code())
+}
+
+/// `castrum forget`.
+pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
+    ops::forget(&Context::load(&args.blueprint.file)?, &Terminal::approving(global, args.yes), &args.name)?;
+    note(&format!("`{}` is forgotten.\n", args.name));
+    Ok(exit::SUCCESS)
+}
+
+/// `castrum unlock`.
+pub fn unlock(args: &args::Unlock) -> Result<u8, Error> {
+    let lease = ops::unlock(&Context::load(&args.blueprint.file)?, &args.id)?;
+    note(&format!("broken: {}\n", told(&lease)));
+    Ok(exit::SUCCESS)
+}

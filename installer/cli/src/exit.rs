@@ -1,0 +1,54 @@
+//! Exit codes, and the error message of a failed command. The code of a failure is the number of its [`ErrorClass`].
+
+use std::collections::BTreeSet;
+
+use castrum_engine::ops::{Error, ErrorClass};
+use serde_json::{Value, json};
+
+use crate::args::{Format, Global};
+use crate::output::{self, note};
+use crate::view::style;
+
+/// The command succeeded.
+pub const SUCCESS: u8 = 0;
+/// The command succeeded and found differences.
+pub const DIFFERENCES: u8 = 2;
+
+/// Prints `error` and returns its exit code.
+pub fn fail(error: &Error, global: &Global) -> u8 {
+    // The signal handler has already acknowledged an interruption.
+    if error.class != ErrorClass::Interrupted {
+        note(&error_text(error));
+        if global.output == Format::Json {
+            note(&style::json_line(&error_json(error)));
+        }
+    }
+    error.class.code()
+}
+
+/// Returns the final exit code. Output that could not be written is a failure, unless its reader closed the pipe.
+pub fn finish(code: u8, global: &Global) -> u8 {
+    match output::write_error().filter(|error| error.kind() != std::io::ErrorKind::BrokenPipe) {
+        Some(error) if code == SUCCESS || code == DIFFERENCES => {
+            fail(&Error::new(ErrorClass::Other, format!("cannot write the result: {error}")), global)
+        }
+        _ => code,
+    }
+}
+
+fn error_text(error: &Error) -> String {
+    let mut lines = vec![format!("error: {}\n", error.message)];
+    lines.extend(error.causes.iter().map(|cause| format!("  caused by: {cause}\n")));
+    // Several causes may have the same hint.
+    let mut shown = BTreeSet::new();
+    lines.extend(error.hints.iter().filter(|hint| shown.insert(*hint)).map(|hint| format!("hint: {hint}\n")));
+    error.findings.as_ref().map(|findings| findings.render()).unwrap_or_default() + &lines.concat()
+}
+
+fn error_json(error: &Error) -> Value {
+    let mut json = json!({ "format_version": 1, "error": error.lines(), "hints": error.hints, "code": error.class.code() });
+    if let Some(findings) = &error.findings {
+        json["findings"] = findings.to_json()["findings"].take();
+    }
+    json
+}

@@ -1,0 +1,125 @@
+//! Where results go: data to standard output, everything else to standard error.
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::sync::{Arc, OnceLock};
+
+use castrum_engine::events::Listener;
+use castrum_model::names::Timestamp;
+use castrum_planner::event::{Event, What};
+use indicatif::ProgressDrawTarget;
+use rustix::termios::tcgetwinsize;
+use serde_json::Value;
+
+use crate::args::{Format, Global};
+use crate::view::progress::{HumanScreen, JsonScreen, ScreenOpts};
+use crate::view::{Opts, style};
+
+/// The width of a terminal that does not report its size.
+const WIDTH: usize = 100;
+
+/// Why data could not be written, the first time.
+static UNWRITTEN: OnceLock<io::Error> = OnceLock::new();
+
+/// Writes data.
+pub(super) fn print(text: &str) {
+    let mut out = std::io::stdout().lock();
+    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        let _ = UNWRITTEN.set(error);
+    }
+}
+
+/// The first error that occurred while writing to standard output.
+pub(super) fn write_error() -> Option<&'static io::Error> {
+    UNWRITTEN.get()
+}
+
+/// Writes data as JSON or YAML.
+pub(super) fn print_json(value: &Value, format: Format) {
+    match format {
+        Format::Yaml => print(&style::yaml(value)),
+        Format::Table | Format::Json => print(&style::json_text(value)),
+    }
+}
+
+/// Writes JSON lines. For YAML, each line becomes one document of a stream.
+pub(super) fn print_lines(lines: &str, format: Format) {
+    if format == Format::Yaml {
+        lines.lines().for_each(|line| print(&format!("--- {line}\n")));
+    } else {
+        print(lines);
+    }
+}
+
+/// Writes the events of a run as a YAML stream.
+struct YamlEvents;
+
+impl Listener for YamlEvents {
+    fn hear(&mut self, event: &Event) {
+        print_lines(&style::json_line(event), Format::Yaml);
+    }
+}
+
+/// Writes something for people.
+pub(super) fn note(text: &str) {
+    if !text.is_empty() {
+        let mut err = std::io::stderr().lock();
+        let _ = err.write_all(text.as_bytes()).and_then(|()| err.flush());
+    }
+}
+
+/// How text for people is laid out on standard output.
+pub(super) fn opts(global: &Global, now: Timestamp) -> Opts {
+    let terminal = std::io::stdout().is_terminal();
+    Opts { width: if terminal { width(std::io::stdout()) } else { 0 }, color: color(global, terminal), now }
+}
+
+/// The same for standard error.
+pub(super) fn note_opts(global: &Global, now: Timestamp) -> Opts {
+    let terminal = std::io::stderr().is_terminal();
+    Opts { width: if terminal { width(std::io::stderr()) } else { 0 }, color: color(global, terminal), now }
+}
+
+fn color(global: &Global, terminal: bool) -> bool {
+    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    terminal && !global.no_color && !no_color
+}
+
+fn width(fd: impl std::os::fd::AsFd) -> usize {
+    tcgetwinsize(fd).map_or(WIDTH, |size| usize::from(size.ws_col).max(40))
+}
+
+/// Says what a look waits for, and nothing else of it.
+pub(super) struct Waits;
+
+impl Listener for Waits {
+    fn hear(&mut self, event: &Event) {
+        let What::Waiting { blocked } = &event.what else { return };
+        for wait in blocked {
+            note(&format!("{} waits for {}\n", wait.subject, wait.waits_for));
+        }
+    }
+}
+
+/// Whoever shows in plain lines what goes on before a run.
+pub(super) fn plain_screen(global: &Global) -> Box<dyn Listener> {
+    let width = Arc::new(|| width(std::io::stderr()));
+    let color = color(global, std::io::stderr().is_terminal());
+    let opts = ScreenOpts { target: ProgressDrawTarget::hidden(), color, width, nodes: 0 };
+    Box::new(HumanScreen::new(Box::new(std::io::stderr()), opts))
+}
+
+/// Whoever shows a run as it goes on.
+pub(super) fn screen(global: &Global, nodes: usize) -> (Box<dyn Listener>, Option<HumanScreen>) {
+    if global.output == Format::Yaml {
+        return (Box::new(YamlEvents), None);
+    }
+    if global.output == Format::Json {
+        return (Box::new(JsonScreen::new(Box::new(std::io::stdout()))), None);
+    }
+    let terminal = std::io::stderr().is_terminal() && !global.no_color;
+    let width = Arc::new(|| width(std::io::stderr()));
+    let target = if terminal { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+    let opts = ScreenOpts { target, color: color(global, terminal), width, nodes };
+    let screen = HumanScreen::new(Box::new(std::io::stderr()), opts);
+    (Box::new(screen.clone()), Some(screen))
+}

@@ -1,0 +1,180 @@
+//! Shows a run while it happens: live on a terminal, as plain lines in a log, or as JSON lines.
+//!
+//! On a terminal, `indicatif` redraws a block of status lines below the scrolling events. The cursor is never hidden, so a
+//! killed process leaves the terminal usable. A log gets the same status at each heartbeat.
+//!
+//! Transfer rates are not left to `indicatif`: they use event time, which is simulated on `sim`, and also appear in logs.
+
+mod state;
+
+use std::io::Write;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use castrum_engine::events::Listener;
+use castrum_engine::text::clean;
+use castrum_model::names::Timestamp;
+use castrum_model::status::Phase;
+use castrum_planner::event::{Event, What};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+
+use super::Opts;
+use super::events::event_line;
+use super::style::{fit, json_line, paint};
+use state::State;
+
+/// With more nodes than this, only what goes wrong has a line of its own.
+const MANY: usize = 60;
+
+/// Options of a [`HumanScreen`].
+pub struct ScreenOpts {
+    /// Where the status lines are redrawn. With a hidden target, the screen writes a plain log.
+    pub target: ProgressDrawTarget,
+    /// Whether to use colour.
+    pub color: bool,
+    /// Returns the terminal width. Called for every redraw, because the window can be resized.
+    pub width: Arc<dyn Fn() -> usize + Send + Sync>,
+    /// The number of declared nodes; 0 if unknown.
+    pub nodes: usize,
+}
+
+/// A run, for people. Clones draw on the same screen.
+#[derive(Clone)]
+pub struct HumanScreen(Arc<Mutex<Inner>>);
+
+struct Inner {
+    out: Box<dyn Write + Send>,
+    /// Draws the status lines, which are its message.
+    bar: ProgressBar,
+    color: bool,
+    width: Arc<dyn Fn() -> usize + Send + Sync>,
+    /// The terminal width at the last redraw.
+    drawn_width: usize,
+    nodes: usize,
+    state: State,
+}
+
+impl HumanScreen {
+    /// A screen that writes to `out`.
+    pub fn new(out: Box<dyn Write + Send>, opts: ScreenOpts) -> Self {
+        let ScreenOpts { target, color, width, nodes } = opts;
+        let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
+        let bar = ProgressBar::with_draw_target(None, target).with_style(style);
+        let inner = Inner { out, bar, color, width, drawn_width: 0, nodes, state: State::new(nodes) };
+        Self(Arc::new(Mutex::new(inner)))
+    }
+
+    /// Redraws what changes as time goes by.
+    pub fn tick(&self, now: Timestamp) {
+        let mut inner = self.inner();
+        if !inner.bar.is_hidden() && inner.state.is_running() {
+            inner.state.at(now);
+            inner.show("");
+        }
+    }
+
+    /// Writes a line above what is redrawn.
+    pub fn line(&self, text: &str) {
+        let mut lines = String::new();
+        for line in text.lines() {
+            lines.push_str(&clean(line));
+            lines.push('\n');
+        }
+        self.inner().show(&lines);
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Listener for HumanScreen {
+    fn hear(&mut self, event: &Event) {
+        let mut inner = self.inner();
+        inner.state.take(event);
+        let opts = inner.line_opts(event.at);
+        let mut lines = String::new();
+        if inner.is_told(&event.what)
+            && let Some(line) = event_line(event, inner.state.started(), &opts)
+        {
+            lines.push_str(&line);
+            lines.push('\n');
+        }
+        if let What::Waiting { .. } = event.what
+            && inner.bar.is_hidden()
+        {
+            lines.push_str(&inner.state.heartbeat(&opts));
+        }
+        inner.show(&lines);
+    }
+}
+
+impl Inner {
+    fn line_opts(&self, now: Timestamp) -> Opts {
+        // A log has no width: lines are folded by whoever reads it.
+        let width = if self.bar.is_hidden() { 0 } else { (self.width)() };
+        Opts { width, color: self.color, now }
+    }
+
+    /// Whether an event has a line of its own.
+    fn is_told(&self, what: &What) -> bool {
+        let few = self.nodes <= MANY;
+        match what {
+            What::RunStarted { .. }
+            | What::NodeRefused { .. }
+            | What::SetAside { .. }
+            | What::Notice { .. }
+            | What::Interrupted
+            | What::RunFinished { .. } => true,
+            What::StepFailed { .. } => self.state.tells_failure(),
+            What::StepDone { .. } | What::NodeHeard { .. } => few,
+            What::ComponentPhase { phase, .. } => *phase == Phase::Failing || few && *phase == Phase::Healthy,
+            What::Looked { blind, .. } => *blind > 0,
+            What::StepStarted { .. }
+            | What::StepProgress { .. }
+            | What::NodeAdmitted { .. }
+            | What::Waiting { .. } => false,
+        }
+    }
+
+    /// Prints `lines` and redraws the status below them. Write errors are ignored: a closed pipe must not end a run.
+    fn show(&mut self, lines: &str) {
+        let mut text = String::new();
+        if !self.bar.is_hidden() {
+            let width = (self.width)().max(1);
+            // A narrowed terminal has rewrapped the status, but `indicatif` erases only as many rows as it drew.
+            let rows = self.bar.message().lines().count();
+            let extra = (rows * self.drawn_width).div_ceil(width).saturating_sub(rows);
+            if extra > 0 {
+                text = format!("\u{1b}[{extra}A\u{1b}[J");
+            }
+            self.drawn_width = width;
+            let status = if self.state.is_running() { self.state.status_lines(width) } else { Vec::new() };
+            let status = status.iter().map(|(tone, line)| paint(self.color, *tone, &fit(line, width)));
+            self.bar.set_message(status.collect::<Vec<_>>().join("\n"));
+        }
+        text.push_str(lines);
+        if !text.is_empty() {
+            // Unlike `println`, `suspend` does not pad the lines with spaces.
+            let _ = self.bar.suspend(|| self.out.write_all(text.as_bytes()).and_then(|()| self.out.flush()));
+        }
+    }
+}
+
+/// A run, for programs: one JSON document a line.
+pub struct JsonScreen {
+    out: Box<dyn Write + Send>,
+}
+
+impl JsonScreen {
+    /// A screen that writes to `out`.
+    pub fn new(out: Box<dyn Write + Send>) -> Self {
+        Self { out }
+    }
+}
+
+impl Listener for JsonScreen {
+    fn hear(&mut self, event: &Event) {
+        let line = json_line(event);
+        let _ = self.out.write_all(line.as_bytes()).and_then(|()| self.out.flush());
+    }
+}

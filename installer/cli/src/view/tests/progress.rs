@@ -1,0 +1,296 @@
+//! The progress display, tested through a minimal terminal emulator.
+
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use castrum_engine::events::Listener as _;
+use castrum_model::names::Timestamp;
+use castrum_planner::event::What;
+use castrum_planner::plan::StepId;
+use indicatif::{ProgressDrawTarget, TermLike};
+use insta::assert_snapshot;
+
+use super::fixtures::{T, node};
+use super::timelines::{apply_events, at, waiting};
+use crate::view::progress::{HumanScreen, JsonScreen, ScreenOpts};
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Out(Arc<Mutex<Vec<u8>>>);
+
+impl Out {
+    pub(super) fn text(&self) -> String {
+        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+    }
+}
+
+impl Write for Out {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().unwrap().extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A draw target that writes the same escape sequences as a real one to an [`Out`].
+#[derive(Debug)]
+struct Target {
+    out: Out,
+    width: Arc<AtomicUsize>,
+}
+
+impl Target {
+    fn move_cursor(&self, count: usize, direction: char) -> io::Result<()> {
+        if count == 0 { Ok(()) } else { self.write_str(&format!("\u{1b}[{count}{direction}")) }
+    }
+}
+
+impl TermLike for Target {
+    fn width(&self) -> u16 {
+        self.width.load(Ordering::Relaxed).try_into().unwrap()
+    }
+    fn move_cursor_up(&self, count: usize) -> io::Result<()> {
+        self.move_cursor(count, 'A')
+    }
+    fn move_cursor_down(&self, count: usize) -> io::Result<()> {
+        self.move_cursor(count, 'B')
+    }
+    fn move_cursor_right(&self, count: usize) -> io::Result<()> {
+        self.move_cursor(count, 'C')
+    }
+    fn move_cursor_left(&self, count: usize) -> io::Result<()> {
+        self.move_cursor(count, 'D')
+    }
+    fn write_line(&self, text: &str) -> io::Result<()> {
+        self.write_str(&format!("{text}\n"))
+    }
+    fn write_str(&self, text: &str) -> io::Result<()> {
+        self.out.clone().write_all(text.as_bytes())
+    }
+    fn clear_line(&self) -> io::Result<()> {
+        self.write_str("\r\u{1b}[2K")
+    }
+    fn flush(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(super) fn screen(terminal: bool, width: usize) -> (Out, HumanScreen) {
+    resizable_screen(terminal, Arc::new(width.into()), 6)
+}
+
+fn resizable_screen(terminal: bool, width: Arc<AtomicUsize>, nodes: usize) -> (Out, HumanScreen) {
+    let out = Out::default();
+    let target = if terminal {
+        ProgressDrawTarget::term_like(Box::new(Target { out: out.clone(), width: Arc::clone(&width) }))
+    } else {
+        ProgressDrawTarget::hidden()
+    };
+    let opts =
+        ScreenOpts { target, color: false, width: Arc::new(move || width.load(Ordering::Relaxed)), nodes };
+    (out.clone(), HumanScreen::new(Box::new(out), opts))
+}
+
+/// A terminal emulator that wraps long lines and knows only the escape sequences that the screen uses.
+struct Terminal {
+    width: usize,
+    rows: Vec<String>,
+    at: usize,
+}
+
+impl Terminal {
+    fn new(width: usize) -> Self {
+        Self { width, rows: vec![String::new()], at: 0 }
+    }
+
+    fn take(&mut self, text: &str) {
+        let mut chars = text.chars();
+        while let Some(char) = chars.next() {
+            match char {
+                '\n' => {
+                    self.at += 1;
+                    if self.at == self.rows.len() {
+                        self.rows.push(String::new());
+                    }
+                }
+                '\r' => assert!(chars.as_str().starts_with("\u{1b}[2K"), "text would be overwritten"),
+                '\u{1b}' => self.obey(&mut chars),
+                char => {
+                    if self.rows[self.at].chars().count() == self.width {
+                        self.take("\n");
+                    }
+                    self.rows[self.at].push(char);
+                }
+            }
+        }
+    }
+
+    fn obey(&mut self, chars: &mut std::str::Chars<'_>) {
+        assert_eq!(chars.next(), Some('['));
+        let mut count = String::new();
+        for char in chars {
+            match char {
+                '0'..='9' => count.push(char),
+                'A' => {
+                    let count: usize = count.parse().unwrap();
+                    assert!(count <= self.at, "up {count} rows from row {}", self.at);
+                    self.at -= count;
+                    return;
+                }
+                'B' => {
+                    self.at += count.parse::<usize>().unwrap();
+                    return;
+                }
+                'K' => {
+                    self.rows[self.at].clear();
+                    return;
+                }
+                'J' => {
+                    self.rows.truncate(self.at);
+                    self.rows.push(String::new());
+                    return;
+                }
+                other => panic!("unknown control {other}"),
+            }
+        }
+    }
+
+    /// Narrows the window and rewraps the text. A full row continues on the next one.
+    fn narrow(&mut self, width: usize) {
+        let old = std::mem::replace(self, Self::new(width));
+        for (at, row) in old.rows[..=old.at].iter().enumerate() {
+            self.take(row);
+            if at < old.at && row.chars().count() < old.width {
+                self.take("\n");
+            }
+        }
+    }
+
+    /// The visible text, without padding and without the erased rows below the cursor.
+    fn shown(&self) -> String {
+        let rows = self.rows.iter().enumerate().filter(|(at, row)| *at <= self.at || !row.is_empty());
+        rows.map(|(_, row)| row.trim_end()).collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// What a terminal shows after each event.
+fn frames(width: usize) -> Vec<String> {
+    let (out, mut screen) = screen(true, width);
+    let (mut terminal, mut seen, mut frames) = (Terminal::new(width), 0, Vec::new());
+    for event in apply_events() {
+        screen.hear(&event);
+        let text = out.text();
+        terminal.take(&text[seen..]);
+        seen = text.len();
+        frames.push(terminal.shown());
+    }
+    frames
+}
+
+#[test]
+fn a_run_on_a_terminal() {
+    let frames = frames(100);
+    let during =
+        apply_events().iter().position(|event| matches!(event.what, What::StepProgress { .. })).unwrap();
+    assert_snapshot!("screen_while_filling", frames[during]);
+    let waits = apply_events().iter().position(|event| matches!(event.what, What::Waiting { .. })).unwrap();
+    assert_snapshot!("screen_while_waiting", frames[waits]);
+    assert_snapshot!("screen_at_the_end", frames.last().unwrap());
+}
+
+#[test]
+fn nothing_of_the_area_is_left_behind_at_any_width() {
+    for width in [1, 5, 20, 33, 60, 200] {
+        let end = frames(width).pop().unwrap();
+        assert!(!end.contains("heard |") && !end.contains("under way"), "width {width}:\n{end}");
+    }
+}
+
+#[test]
+fn a_window_that_becomes_narrower_leaves_nothing_behind() {
+    let width = Arc::new(AtomicUsize::new(120));
+    let (out, mut screen) = resizable_screen(true, Arc::clone(&width), 6);
+    let (mut terminal, mut seen) = (Terminal::new(120), 0);
+    let events = apply_events();
+    let half = events.len() / 2;
+    for (count, event) in events.iter().enumerate() {
+        if count == half {
+            width.store(30, Ordering::Relaxed);
+            terminal.narrow(30);
+        }
+        screen.hear(event);
+        let text = out.text();
+        terminal.take(&text[seen..]);
+        seen = text.len();
+    }
+    assert!(!terminal.shown().contains(" under way"), "{}", terminal.shown());
+    let visible = |text: &str| text.split_whitespace().collect::<String>();
+    assert_eq!(visible(&terminal.shown()), visible(&frames(120).pop().unwrap()), "only the status is erased");
+}
+
+#[test]
+fn what_is_dropped_in_the_middle_leaves_a_clean_terminal() {
+    let (out, mut screen) = screen(true, 80);
+    for event in &apply_events()[..20] {
+        screen.hear(event);
+    }
+    screen.line("a warning\u{1b}[2J");
+    screen.tick(Timestamp(T + 60_000));
+    drop(screen);
+    let mut terminal = Terminal::new(80);
+    terminal.take(&out.text());
+    let shown = terminal.shown();
+    assert!(shown.contains("a warning") && !shown.contains(" heard |") && shown.ends_with('\n'), "{shown}");
+    assert!(terminal.rows.iter().all(|row| !row.ends_with(' ')), "printed lines are not padded");
+    assert!(!out.text().contains("\u{1b}[?25"), "the cursor is never hidden");
+}
+
+#[test]
+fn a_log_has_plain_lines_and_heartbeats() {
+    let (out, mut screen) = screen(false, 80);
+    for event in apply_events() {
+        screen.hear(&event);
+    }
+    screen.tick(Timestamp(T));
+    drop(screen);
+    assert_snapshot!("screen_as_a_log", out.text());
+}
+
+#[test]
+fn programs_get_every_event() {
+    let out = Out::default();
+    let mut screen = JsonScreen::new(Box::new(out.clone()));
+    let events = apply_events();
+    for event in &events {
+        screen.hear(event);
+    }
+    let back: Vec<castrum_planner::event::Event> =
+        out.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!(back, events);
+}
+
+#[test]
+fn many_nodes_do_not_flood_the_screen() {
+    let (out, mut screen) = resizable_screen(false, Arc::new(80.into()), 10_000);
+    for number in 1..=10_000 {
+        screen.hear(&at(number, What::NodeHeard { node: node(&format!("agents-{number}")) }));
+    }
+    screen.hear(&waiting(20_000));
+    assert!(out.text().lines().count() < 10, "{}", out.text());
+    assert!(out.text().contains("10000/10000 heard"), "{}", out.text());
+}
+
+#[test]
+fn what_is_tried_again_is_told_when_it_does_not_work_for_long() {
+    let (out, mut screen) = screen(false, 80);
+    let mut failed = |ms: u64, again: bool| {
+        let retry_at = again.then_some(Timestamp(T + ms + 500));
+        let (id, message) = (StepId::Enroll { node: node("masters-1") }, "connection refused".to_owned());
+        screen.hear(&at(ms, What::StepFailed { id, message, hint: None, retry_at }));
+        out.text().lines().count()
+    };
+    assert_eq!([failed(0, true), failed(1_000, true), failed(14_000, true)], [0, 0, 0]);
+    assert_eq!([failed(16_000, true), failed(17_000, true), failed(18_000, false)], [1, 1, 2]);
+}

@@ -1,0 +1,150 @@
+//! The backup file: a snapshot encrypted with age, with its metadata in clear text in the age header.
+//!
+//! To get the snapshot without Castrum, run the commands in [`crate::keyring::encryption`] on the `.castrum-backup` file.
+//! A bucket holds the file in numbered parts; download `backup/NAME/` and join them with `cat 0* > FILE`.
+//! This prints the metadata, which includes the SHA-256 of the snapshot:
+//!
+//! ```sh
+//! grep -a -m1 '^-> castrum-backup ' FILE | cut -d' ' -f4 | base64 -d
+//! ```
+
+use std::fs::File;
+use std::io::{BufReader, Read, Seek as _, Write};
+use std::path::{Path, PathBuf};
+
+use age::stream::StreamWriter;
+use bytes::Bytes;
+use castrum_model::names::{ClusterId, Digest};
+use castrum_planner::backup::Backup;
+use ring::digest::{Context, SHA256};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use zeroize::Zeroizing;
+
+use super::BackupError;
+use crate::keyring::encryption::{EncryptedFile, FileKind, Plaintext, read_error};
+use crate::keyring::{KeyringFile, Unlock};
+
+/// Encrypts a snapshot into a backup file as it arrives.
+pub struct BackupWriter<W> {
+    path: PathBuf,
+    output: StreamWriter<W>,
+}
+
+impl<W: Write> BackupWriter<W> {
+    /// Starts a backup that is encrypted with the same key as `keyring`. `path` names the file in errors.
+    pub fn new(keyring: &KeyringFile, about: &Backup, path: &Path, output: W) -> Result<Self, BackupError> {
+        let (_, key) = keyring.load()?;
+        let output = key.encrypt(FileKind::Backup, about, output).map_err(BackupError::file(path))?;
+        Ok(Self { path: path.to_owned(), output })
+    }
+
+    /// Appends bytes of the snapshot.
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
+        self.output.write_all(bytes).map_err(BackupError::file(&self.path))
+    }
+
+    /// Writes the last chunk. Without it the file counts as truncated.
+    pub fn finish(self) -> Result<W, BackupError> {
+        self.output.finish().map_err(BackupError::file(&self.path))
+    }
+}
+
+/// A backup whose header has been authenticated.
+pub(super) struct BackupReader<R> {
+    pub(super) about: Backup,
+    path: PathBuf,
+    snapshot: Plaintext<BufReader<R>>,
+}
+
+impl<R: Read> BackupReader<R> {
+    pub(super) fn new(unlocks: &[Unlock], path: &Path, input: R) -> Result<Self, BackupError> {
+        let file = open(path, input)?;
+        let about = file.metadata.clone();
+        let (_, snapshot) = file.decrypt(unlocks).map_err(BackupError::decrypting)?;
+        Ok(Self { about, path: path.to_owned(), snapshot })
+    }
+
+    /// Passes the snapshot to `sink` chunk by chunk, then checks its size and digest against the metadata.
+    pub(super) fn read_all(mut self, mut sink: impl FnMut(&[u8])) -> Result<Backup, BackupError> {
+        let (mut buffer, mut checksum) = (Zeroizing::new(vec![0; 64 * 1024]), Checksum::new());
+        loop {
+            let read = self.snapshot.read(&mut buffer);
+            match read.map_err(|error| BackupError::decrypting(read_error(&self.path, error)))? {
+                0 => break,
+                count => {
+                    checksum.update(&buffer[..count]);
+                    sink(&buffer[..count]);
+                }
+            }
+        }
+        match checksum.compare(&self.about) {
+            Ok(()) => Ok(self.about),
+            Err(why) => Err(BackupError::Differs { name: self.about.name, why }),
+        }
+    }
+}
+
+/// Decrypts a backup in the background. The result says whether the whole file was intact.
+pub type Decryption = JoinHandle<Result<(), BackupError>>;
+
+impl BackupReader<File> {
+    /// Streams the snapshot from a background thread, which checks the whole file even if the receiver is dropped.
+    pub(super) fn stream(self) -> (mpsc::Receiver<Bytes>, Decryption) {
+        let (sender, receiver) = mpsc::channel(4);
+        let send = move |chunk: &[u8]| drop(sender.blocking_send(Bytes::copy_from_slice(chunk)));
+        (receiver, tokio::task::spawn_blocking(move || self.read_all(send).map(drop)))
+    }
+}
+
+/// Reads the metadata of a backup. It needs no key, so the result is not authenticated.
+pub(super) fn read_metadata(path: &Path, input: impl Read) -> Result<Backup, BackupError> {
+    Ok(open(path, input)?.metadata)
+}
+
+/// Decrypts a whole backup with the keys that the environment names for its cluster, and returns its metadata if it is intact.
+pub fn authenticate(path: &Path, mut file: &File) -> Result<Backup, BackupError> {
+    let cluster = read_metadata(path, file)?.cluster;
+    file.rewind().map_err(BackupError::file(path))?;
+    BackupReader::new(&unlocks(&cluster)?, path, file)?.read_all(|_| {})
+}
+
+/// The passphrases and keys that the environment names for the backups of `cluster`. The keyring is not needed.
+pub(super) fn unlocks(cluster: &ClusterId) -> Result<Vec<Unlock>, BackupError> {
+    Ok(Unlock::for_backups(cluster, &|name| std::env::var_os(name))?)
+}
+
+fn open<R: Read>(path: &Path, input: R) -> Result<EncryptedFile<BufReader<R>, Backup>, BackupError> {
+    EncryptedFile::open(FileKind::Backup, path, BufReader::new(input)).map_err(BackupError::decrypting)
+}
+
+/// The size and SHA-256 of a stream.
+pub(super) struct Checksum {
+    size: u64,
+    hash: Context,
+}
+
+impl Checksum {
+    pub(super) fn new() -> Self {
+        Self { size: 0, hash: Context::new(&SHA256) }
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        self.size += bytes.len() as u64;
+        self.hash.update(bytes);
+    }
+
+    /// Compares the stream with the metadata. The error describes the difference.
+    pub(super) fn compare(self, about: &Backup) -> Result<(), String> {
+        if self.size != about.size {
+            return Err(format!("{} bytes, and {} were announced", self.size, about.size));
+        }
+        let mut digest = [0; 32];
+        digest.copy_from_slice(self.hash.finish().as_ref());
+        if Digest::from_bytes(digest) == about.sha256 {
+            Ok(())
+        } else {
+            Err("its digest is another".to_owned())
+        }
+    }
+}

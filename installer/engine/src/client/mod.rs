@@ -1,0 +1,7 @@
+//! The client for a master's API, over a direct connection or an SSH tunnel.
+
+mod error;
+mod master;
+
+pub use error::{LinkClass, LinkError};
+pub use master::{ClientTls, Dial, Direct, MasterClient, Stream};

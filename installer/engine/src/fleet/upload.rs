@@ -1,0 +1,70 @@
+//! Uploads blobs to a master's artifact store. Each blob is streamed from its file, and the agent verifies it while writing.
+//!
+//! A backup snapshot is decrypted during the upload, so its plaintext never touches the local disk.
+
+use std::time::Duration;
+
+use castrum_model::boot::AGENT_FILE;
+use castrum_model::manifest::Blob;
+use castrum_model::names::NodeName;
+use castrum_provider::{Failure, FailureClass};
+use castrum_transport::{Limits, Session, Stdin};
+
+use super::Shared;
+use super::login::classify;
+use crate::backup::BackupError;
+use crate::text::chain;
+
+pub(super) async fn fill(
+    shared: &Shared,
+    node: &NodeName,
+    blobs: &[Blob],
+    sent: &(dyn Fn(u64) + Send + Sync),
+) -> Result<(), Failure> {
+    let reach = shared.reach_of(node).ok_or_else(|| {
+        Failure::new(FailureClass::NotReady, format!("it is not known where {node} is reached"))
+    })?;
+    let session = shared.session(&reach).await?;
+    for blob in blobs {
+        if shared.snapshots.holds(&blob.digest) {
+            put_snapshot(shared, &session, blob).await?;
+        } else {
+            put(&session, blob, bundle(shared, blob).await?).await?;
+        }
+        sent(blob.size);
+    }
+    Ok(())
+}
+
+async fn put(session: &Session, blob: &Blob, bytes: Stdin) -> Result<(), Failure> {
+    let failed = |error| classify(&error, false);
+    let command = session.as_root(&format!("{AGENT_FILE} depot put {}", blob.digest)).map_err(failed)?;
+    // A slow line of 1 MiB/s is still served.
+    let deadline = Duration::from_secs(120 + blob.size / (1 << 20));
+    session.check(&command, bytes, &Limits::within(deadline)).await.map(drop).map_err(failed)
+}
+
+async fn bundle(shared: &Shared, blob: &Blob) -> Result<Stdin, Failure> {
+    let path = shared.blobs.blob_path(&blob.digest);
+    let file = tokio::fs::File::open(&path).await.map_err(|error| {
+        let message = format!("cannot read the bundle `{}`: {error}", path.display());
+        Failure::new(FailureClass::Invalid, message).with_hint("run `castrum apply` again to make it anew")
+    })?;
+    Ok(Stdin::reader(file))
+}
+
+async fn put_snapshot(shared: &Shared, session: &Session, blob: &Blob) -> Result<(), Failure> {
+    let failed = |error: &BackupError| {
+        let failure = Failure::new(FailureClass::Invalid, chain(error));
+        match error.remedy() {
+            Some(remedy) => failure.with_hint(remedy),
+            None => failure,
+        }
+    };
+    let (pieces, opening) = shared.snapshots.open(&blob.digest).map_err(|error| failed(&error))?;
+    let put = put(session, blob, Stdin::pieces(pieces)).await;
+    // Where the file is at fault, the node could only refuse what came of it.
+    let opened = opening.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
+    opened.map_err(|error| failed(&error))?;
+    put
+}

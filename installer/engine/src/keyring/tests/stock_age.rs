@@ -1,0 +1,69 @@
+//! Compatibility with the `age` program (Debian package `age`), using the commands in the module documentation.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::file::Place;
+use super::*;
+use crate::backup::tests::{about, encrypt, pattern};
+
+const PASSPHRASE: &str = "correct horse";
+
+/// The shell code blocks in the module documentation of `source`.
+fn documented_commands(source: &str) -> Vec<String> {
+    let blocks = source.split("//! ```sh\n").skip(1);
+    blocks.map(|block| block.split_once("//! ```").expect("an end").0.replace("//! ", "")).collect()
+}
+
+/// Runs `commands` in `dir` on a terminal, and types the passphrase.
+fn run(dir: &Path, commands: &str) {
+    let mut script = Command::new("script");
+    script
+        .args(["-qec", &format!("set -e\n{commands}"), "/dev/null"])
+        .current_dir(dir)
+        .env("SHELL", "/bin/sh");
+    let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("`script` runs");
+    let mut terminal = child.stdin.take().expect("a pipe");
+    // The write fails if the commands need no passphrase and have already finished.
+    writeln!(terminal, "{PASSPHRASE}").ok();
+    let output = child.wait_with_output().expect("`script` ends");
+    assert!(output.status.success(), "{commands}\n{}", String::from_utf8_lossy(&output.stdout));
+}
+
+#[test]
+fn age_decrypts_the_keyring_and_a_backup() {
+    let decrypt = documented_commands(include_str!("../encryption.rs"));
+    let print_metadata = documented_commands(include_str!("../../backup/file.rs")).remove(0);
+    let (with_key, with_passphrase) = (Place::new(), Place::new());
+    for (place, file, commands) in [
+        (&with_key, with_key.file(), &decrypt[0]),
+        (&with_passphrase, with_passphrase.with_passphrase(PASSPHRASE), &decrypt[1]),
+    ] {
+        let dir = place.folder.path();
+        let commands = commands.replace("~/.config", "config").replace("CLUSTER_ID", cluster().as_str());
+        let plaintext = || fs::read(dir.join("plaintext")).expect("the output of age");
+
+        let keyring = file.create(NOW, &rng()).expect("a keyring");
+        run(dir, &commands.replace("FILE", ".castrum/keyring"));
+        assert!(plaintext() == serde_json::to_vec(&keyring.contents).expect("json"));
+
+        let snapshot = pattern(200_000);
+        fs::write(dir.join("FILE"), encrypt(&file, &snapshot)).expect("written");
+        run(dir, &commands);
+        assert!(plaintext() == snapshot);
+        run(dir, &format!("{} > plaintext", print_metadata.trim_end()));
+        assert_eq!(plaintext(), serde_json::to_vec(&about("etcd-1", &snapshot)).expect("json"));
+    }
+}
+
+#[test]
+fn a_key_file_from_age_keygen_is_accepted() {
+    let place = Place::new();
+    run(place.folder.path(), "mkdir -p config/castrum/keys; age-keygen -o config/castrum/keys/0123456789ab");
+    let original = fs::read(place.key()).expect("a key");
+    let place = place.made();
+    assert!(place.file().open().is_ok());
+    assert_eq!(fs::read(place.key()).expect("a key"), original);
+}

@@ -1,0 +1,199 @@
+//! The error of every operation: a class, a message, its causes and hints.
+
+use castrum_config::document::Findings;
+use castrum_model::names::NodeName;
+use castrum_provider::{Failure, FailureClass};
+
+use crate::backup::BackupError;
+use crate::keyring::KeyringError;
+use crate::pin::PinError;
+use crate::reconcile::EngineError;
+use crate::state::{ProjectError, StateError};
+
+/// The kind of a failure. The discriminants are stable: the journal records them, and the CLI exits with them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum ErrorClass {
+    /// A failure that fits no other class.
+    Other = 1,
+    /// The blueprint is invalid.
+    InvalidBlueprint = 10,
+    /// A preflight check failed, or a permission or quota is missing.
+    Preflight = 11,
+    /// Another command holds the cluster's lock or lease.
+    Locked = 12,
+    /// A saved plan, the blueprint or the lock file is out of date.
+    Stale = 13,
+    /// Infrastructure could not be created or observed.
+    Infrastructure = 20,
+    /// Machines did not boot or join.
+    Boot = 21,
+    /// The platform did not become healthy.
+    Platform = 22,
+    /// A health check blocks a change.
+    Health = 23,
+    /// A safety check refused the operation.
+    Refused = 24,
+    /// The cluster is usable but some steps failed, or a destroy left resources unconfirmed.
+    Partial = 30,
+    /// A timeout expired.
+    TimedOut = 40,
+    /// The request is invalid, for example because it names an unknown node.
+    Usage = 64,
+    /// The user cancelled the operation.
+    Interrupted = 130,
+}
+
+impl ErrorClass {
+    /// The stable number of this class.
+    pub fn code(self) -> u8 {
+        self as u8
+    }
+}
+
+/// Why an operation failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    /// The kind of failure.
+    pub class: ErrorClass,
+    /// What failed.
+    pub message: String,
+    /// The causes, outermost first.
+    pub causes: Vec<String>,
+    /// What the user can do.
+    pub hints: Vec<String>,
+    /// The blueprint's diagnostics, if it is invalid.
+    pub findings: Option<Box<Findings>>,
+}
+
+impl Error {
+    /// An error without causes or hints.
+    pub fn new(class: ErrorClass, message: impl Into<String>) -> Self {
+        Self { class, message: message.into(), causes: Vec::new(), hints: Vec::new(), findings: None }
+    }
+
+    /// The error for an invalid blueprint.
+    pub fn invalid(findings: Findings) -> Self {
+        let message = findings.to_string();
+        Self { findings: Some(Box::new(findings)), ..Self::new(ErrorClass::InvalidBlueprint, message) }
+    }
+
+    /// Converts `error` and its chain of sources.
+    pub fn of(class: ErrorClass, error: &dyn std::error::Error) -> Self {
+        let causes = std::iter::successors(error.source(), |cause| cause.source());
+        Self { causes: causes.map(ToString::to_string).collect(), ..Self::new(class, error.to_string()) }
+    }
+
+    /// Adds a hint.
+    #[must_use]
+    pub fn hint(self, hint: impl Into<String>) -> Self {
+        self.with_hints([hint.into()])
+    }
+
+    /// Adds any number of hints.
+    #[must_use]
+    pub fn with_hints(mut self, hints: impl IntoIterator<Item = String>) -> Self {
+        self.hints.extend(hints);
+        self
+    }
+
+    /// The message followed by its causes.
+    pub fn lines(&self) -> Vec<&str> {
+        std::iter::once(&self.message).chain(&self.causes).map(String::as_str).collect()
+    }
+
+    /// The error for a node name that is not among `declared`.
+    pub(super) fn unknown_node<'a>(node: &NodeName, declared: impl Iterator<Item = &'a NodeName>) -> Self {
+        let known: Vec<_> = declared.take(12).map(NodeName::as_str).collect();
+        Self::new(ErrorClass::Usage, format!("the blueprint declares no node `{node}`"))
+            .hint(format!("its nodes are {}", known.join(", ")))
+    }
+}
+
+impl From<KeyringError> for Error {
+    fn from(error: KeyringError) -> Self {
+        Self::of(ErrorClass::Other, &error).hint(error.remedy())
+    }
+}
+
+impl From<EngineError> for Error {
+    fn from(error: EngineError) -> Self {
+        Self::of(ErrorClass::Other, &error)
+    }
+}
+
+impl From<StateError> for Error {
+    fn from(error: StateError) -> Self {
+        let class = if matches!(error, StateError::Gone(_)) { ErrorClass::Locked } else { ErrorClass::Other };
+        Self::of(class, &error).hint(error.remedy())
+    }
+}
+
+impl From<ProjectError> for Error {
+    fn from(error: ProjectError) -> Self {
+        match error {
+            ProjectError::State(error) => error.into(),
+            ProjectError::Strayed { ref path, ref place } => {
+                let hint = format!(
+                    "`{place}` counts for everybody: move `{}` away to take it from there, or give this cluster a prefix \
+                     of its own in `state.url`",
+                    path.display()
+                );
+                Self::of(ErrorClass::Stale, &error).hint(hint)
+            }
+            ProjectError::OtherCluster { ref locked, .. } => Self::of(ErrorClass::Refused, &error)
+                .hint(format!("to manage `{locked}`, set `name: {locked}`; a cluster cannot be renamed"))
+                .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.url`, change that too"),
+            ProjectError::Lock { ref source, .. } => Self::of(ErrorClass::Other, &error).hint(source.hint()),
+            ProjectError::Write { ref source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
+                Self::of(ErrorClass::Other, &error)
+                    .hint("make room on that disk; the next `castrum apply` goes on, and does nothing twice")
+            }
+            _ => Self::of(ErrorClass::Other, &error),
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        let class = match failure.class {
+            FailureClass::Denied | FailureClass::Exhausted | FailureClass::Unsupported => {
+                ErrorClass::Preflight
+            }
+            FailureClass::Invalid => ErrorClass::Other,
+            FailureClass::NotOurs => ErrorClass::Refused,
+            FailureClass::Throttled | FailureClass::Transient | FailureClass::NotReady => {
+                ErrorClass::Infrastructure
+            }
+        };
+        Self::new(class, failure.message).with_hints(failure.hint)
+    }
+}
+
+impl From<PinError> for Error {
+    fn from(error: PinError) -> Self {
+        let hint = match &error {
+            PinError::Artifact(artifact) => artifact.remedy(),
+            PinError::Image { source, .. } => source.hint.clone(),
+            PinError::NoAgent => {
+                Some("build it with `make build`, or set `CASTRUM_AGENT` to its path".to_owned())
+            }
+            PinError::OtherBundle { component, .. } => Some(format!(
+                "it was made by another version of Castrum; to make it anew, remove `{component}` from the lock file"
+            )),
+        };
+        Self::of(ErrorClass::Preflight, &error).with_hints(hint)
+    }
+}
+
+impl From<BackupError> for Error {
+    fn from(error: BackupError) -> Self {
+        let class = match error {
+            BackupError::State(state) => return state.into(),
+            BackupError::NoMaster { .. } => ErrorClass::Platform,
+            _ => ErrorClass::Other,
+        };
+        Self::of(class, &error).with_hints(error.remedy())
+    }
+}

@@ -1,0 +1,124 @@
+//! The interface through which an operation reports to its user and asks for approval.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
+use castrum_planner::change::Change;
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_planner::recover::Finding;
+use castrum_provider::Clock;
+
+use super::error::Error;
+use super::preview::PlanReport;
+use super::restore::RestorePreview;
+use crate::cancel::Cancel;
+use crate::events::Listener;
+use crate::keyring::Unlock;
+
+/// A user interface, such as the terminal. Operations perform no other user I/O.
+pub trait Frontend: Sync {
+    /// Shows an informational message. `text` consists of whole lines and may be empty.
+    fn note(&self, text: &str);
+
+    /// Shows an intermediate result.
+    fn report(&self, report: Report<'_>);
+
+    /// Asks for approval. An error aborts the operation before it changes the cluster.
+    fn confirm(&self, request: Confirmation<'_>) -> Result<(), Error>;
+
+    /// Asks whether to trust unknown SSH host keys, given as fingerprints by machine.
+    fn accept_host_keys(&self, fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error>;
+
+    /// Returns a listener for the events of an activity, if the frontend shows them.
+    fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>>;
+
+    /// Returns the signal through which the user cancels. Called once, just before the operation changes infrastructure or nodes.
+    fn cancellation(&self) -> Cancel;
+}
+
+/// An intermediate result of an operation.
+#[derive(Clone, Copy)]
+pub enum Report<'a> {
+    /// The plan that is about to run.
+    Plan {
+        /// The plan.
+        plan: &'a PlanReport,
+        /// Whether the next confirmation is about this plan.
+        for_approval: bool,
+    },
+    /// The resources that `destroy` will delete. A confirmation follows.
+    Inventory {
+        /// The resources, and the sites that could not be listed.
+        observed: &'a Observed,
+        /// The cluster's lock file.
+        lock: &'a Lock,
+    },
+    /// What `recover` found out about each machine.
+    Recovery {
+        /// The findings.
+        findings: &'a [Finding],
+        /// Whether a keyring exists.
+        has_keyring: bool,
+        /// Whether the findings are the operation's whole result, because it is refused or has nothing to do.
+        is_final: bool,
+        /// The time of the observation.
+        now: Timestamp,
+    },
+    /// The result of one conformance check of a provider.
+    ProviderCheck(&'a castrum_provider::conformance::Outcome),
+}
+
+/// A change that needs the user's approval.
+#[derive(Clone, Copy)]
+pub enum Confirmation<'a> {
+    /// Run the reported plan.
+    Apply,
+    /// Delete the cluster and all its data.
+    Destroy(&'a ClusterName),
+    /// Stop the workload on a node.
+    Drain(&'a NodeName),
+    /// Stop tracking a removed site or host.
+    Forget(&'a str),
+    /// Replace all keys.
+    RotateKeys {
+        /// The number of nodes.
+        nodes: usize,
+        /// The unreachable nodes, for which the rotation will wait.
+        unreachable: &'a [NodeName],
+        /// Pending changes that are applied together with the rotation.
+        changes: &'a [Change],
+    },
+    /// Encrypt the keyring with this new secret.
+    Reseal(&'a Unlock),
+    /// Create a new keyring and install it on the reported nodes.
+    Recover,
+    /// Replace the cluster's data with backups.
+    Restore {
+        /// The cluster.
+        cluster: &'a ClusterName,
+        /// The effects of the restore.
+        preview: &'a RestorePreview<'a>,
+        /// Pending changes that are applied together with the restore.
+        changes: &'a [Change],
+    },
+    /// Create and delete machines with this provider.
+    CheckProvider(&'a str),
+}
+
+/// A phase of an operation that emits events.
+#[derive(Clone, Copy)]
+pub enum Activity<'a> {
+    /// Observing the cluster before a run.
+    Observe,
+    /// Resolving and downloading packages before a run. These events are not journaled.
+    Fetch,
+    /// A run of the reconcile loop.
+    Run {
+        /// The number of declared nodes.
+        nodes: usize,
+        /// The run's clock, which is virtual in a simulation.
+        clock: &'a Arc<dyn Clock>,
+    },
+}

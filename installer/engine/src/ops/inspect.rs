@@ -1,0 +1,107 @@
+//! Read-only operations: observes a cluster once, or watches it until a condition holds.
+
+use std::time::Duration;
+
+use castrum_model::names::Timestamp;
+use castrum_planner::desired::Desired;
+use castrum_planner::history::{Waiting, failures_told};
+use castrum_planner::lock::Lock;
+use castrum_planner::observed::Observed;
+use castrum_planner::plan::Plan;
+use castrum_planner::planner::plan;
+use tokio::time::{Instant, sleep};
+
+use super::context::{Context, assumed_lock};
+use super::environment::{clock, observer_fleet};
+use super::error::{Error, ErrorClass};
+use super::frontend::Frontend;
+use super::preview::{Preview, preview};
+use crate::reconcile::Engine;
+
+/// A cluster as observed once.
+pub struct Inspection {
+    /// The desired and the observed cluster.
+    pub preview: Preview,
+    /// The steps that are due now, with the failures and waits of the last run.
+    pub plan: Plan,
+    /// The lock file, with placeholders for anything that is not pinned yet.
+    pub lock: Lock,
+    /// Whether a run is in progress.
+    pub is_running: bool,
+}
+
+/// Observes the cluster that `lock` describes. Without a lock file, the cluster has no resources.
+pub async fn inspect(
+    context: &Context,
+    frontend: &dyn Frontend,
+    lock: Option<Lock>,
+) -> Result<Inspection, Error> {
+    let mut preview = preview(context, frontend, lock.clone()).await?;
+    let lock = assumed_lock(context, lock);
+    // An unreadable journal must not prevent the inspection.
+    let events = context.project.last_events().unwrap_or_default();
+    let is_running = context.project.is_under_way(&events);
+    preview.observed.failures = failures_told(&events, is_running);
+    let plan = plan(&preview.desired, &preview.observed, preview.clock.now());
+    let mut plan = plan.map_err(|error| Error::of(ErrorClass::InvalidBlueprint, &error))?;
+    Waiting::told(&events).note(&mut plan);
+    Ok(Inspection { preview, plan, lock, is_running })
+}
+
+/// Watches a cluster for a limited time.
+pub struct Watcher {
+    /// The desired cluster.
+    pub desired: Desired,
+    engine: Engine,
+    started: Instant,
+    timeout: Duration,
+}
+
+impl Watcher {
+    /// Starts the timeout and connects to the cluster, waiting for it if another command is still creating it.
+    pub async fn open(context: &Context, frontend: &dyn Frontend, timeout: Duration) -> Result<Self, Error> {
+        let started = Instant::now();
+        let lock = begun_lock(context, frontend, started, timeout).await?;
+        let (sites, desired) = context.resolve(Some(lock.clone())).await?;
+        let trust = context.trust(&lock.pins.cluster_id)?;
+        let desired = desired.with_keys(trust.keys()?);
+        let (fleet, clock) = (observer_fleet(&lock.pins.cluster_id, &sites, Some(&trust))?, clock(&sites));
+        Ok(Self { desired, engine: Engine::observer(sites, fleet, clock, None), started, timeout })
+    }
+
+    /// Evaluates `condition` on every new observation. Returns whether it held before the timeout.
+    pub async fn until(&self, condition: impl FnMut(&Observed, Timestamp) -> bool) -> bool {
+        let left = u64::try_from(self.timeout.saturating_sub(self.started.elapsed()).as_millis())
+            .unwrap_or(u64::MAX);
+        self.engine.watch(&self.desired, self.engine.clock.now().plus(left), condition).await
+    }
+}
+
+/// The lock file of a cluster. One that is just being made beside this command is waited for: its lock file comes first, then
+/// its keyring.
+async fn begun_lock(
+    context: &Context,
+    frontend: &dyn Frontend,
+    started: Instant,
+    timeout: Duration,
+) -> Result<Lock, Error> {
+    let mut told = false;
+    loop {
+        let lock = context.lock()?;
+        let is_new = lock.as_ref().is_none_or(|lock| lock.state.bootstrap_nodes().is_empty());
+        if !is_new || context.has_keyring()? {
+            return lock.map_or_else(|| context.existing_lock(), Ok);
+        }
+        if started.elapsed() >= timeout {
+            let missing = context.existing_lock();
+            return missing.map_err(|err| Error { class: ErrorClass::TimedOut, ..err });
+        }
+        if !std::mem::replace(&mut told, true) {
+            frontend.note("waits for the cluster to be made\n");
+        }
+        sleep(BEGIN).await;
+    }
+}
+
+/// Whether a cluster is being made is looked at this often.
+const BEGIN: Duration = Duration::from_millis(500);

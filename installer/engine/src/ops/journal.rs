@@ -1,0 +1,91 @@
+//! Reads and follows a project's journal of events.
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use castrum_planner::event::{Event, What};
+use rustix::fs::inotify;
+
+use super::context::Context;
+use super::error::{Error, ErrorClass};
+use super::frontend::Frontend;
+use crate::state::{Project, runs};
+
+/// The project of a blueprint. What happened is shown also where the blueprint is wrong by now, as the folder knows it.
+pub fn journal_project(file: &Path, frontend: &dyn Frontend) -> Result<Arc<Project>, Error> {
+    match Context::load(file) {
+        Ok(context) => Ok(context.project),
+        Err(err) if err.class == ErrorClass::InvalidBlueprint => {
+            let project = Project::of(file);
+            if project.read_blueprint().is_ok() {
+                frontend.note("note: the blueprint is wrong, so this is the journal of its own folder\n");
+            }
+            Ok(Arc::new(project))
+        }
+        Err(err) => Err(err),
+    }
+}
+
+/// Reads all events, oldest first.
+pub fn read_events(project: &Project, frontend: &dyn Frontend) -> Result<Vec<Event>, Error> {
+    let (events, skipped) = project.events()?;
+    if skipped > 0 {
+        let what = if skipped == 1 { "line" } else { "lines" };
+        frontend.note(&format!("note: {skipped} {what} of the journal cannot be read, and left out here\n"));
+    }
+    Ok(events)
+}
+
+/// Returns the events of the run `id`. The default is the last `apply` that had steps, or else the last run.
+pub fn find_run(events: Vec<Event>, id: Option<&str>) -> Option<Vec<Event>> {
+    let is_apply = |run: &&Vec<Event>| {
+        matches!(&run[0].what, What::RunStarted { verb, .. } if verb == "apply")
+            && run.iter().any(|event| matches!(event.what, What::StepStarted { .. }))
+    };
+    let all = runs(events);
+    match id {
+        Some(id) => all.into_iter().find(|run| run[0].run == id),
+        None => all.iter().rfind(is_apply).or(all.last()).cloned(),
+    }
+}
+
+/// Waits for changes to a journal: with inotify for a local one, by polling for a remote one.
+pub struct JournalWatch(Option<Arc<OwnedFd>>);
+
+/// A place of state is looked at this often.
+const LOOK_AGAIN: Duration = Duration::from_secs(2);
+
+impl JournalWatch {
+    /// Starts to watch the journal of `project`.
+    pub fn of(project: &Project) -> Result<Self, Error> {
+        if project.shared().is_some() {
+            return Ok(Self(None));
+        }
+        let path = project.journal_path();
+        let watch = || -> std::io::Result<Self> {
+            let folder = path.parent().unwrap_or(Path::new("."));
+            let fd = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+            inotify::add_watch(&fd, folder, inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE)?;
+            Ok(Self(Some(Arc::new(fd))))
+        };
+        watch().map_err(|error| {
+            Error::new(ErrorClass::Other, format!("cannot watch `{}`: {error}", path.display()))
+        })
+    }
+
+    /// Returns when the journal may have changed.
+    pub async fn wait(&self) {
+        let Some(fd) = &self.0 else {
+            // Of a simulated cluster, the time of tasks is virtual.
+            let _ = tokio::task::spawn_blocking(|| std::thread::sleep(LOOK_AGAIN)).await;
+            return;
+        };
+        let fd = Arc::clone(fd);
+        // The read blocks until something changes; it ends with the process.
+        let _ = tokio::task::spawn_blocking(move || rustix::io::read(&fd, &mut [0; 4096])).await;
+        // Several lines are usually written together.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}

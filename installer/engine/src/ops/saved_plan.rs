@@ -1,0 +1,76 @@
+//! Plans saved in a file, which `apply` runs exactly as shown or not at all.
+
+use std::path::{Path, PathBuf};
+
+use castrum_model::names::Digest;
+use castrum_planner::plan::Forecast;
+use serde::{Deserialize, Serialize};
+
+use super::context::Context;
+use super::error::{Error, ErrorClass};
+use super::files::{read_blueprint, write_file};
+use super::preview::PlanReport;
+use crate::state::{Project, is_stream};
+
+const KIND: &str = "castrum-plan";
+
+/// A plan saved in a file.
+#[derive(Serialize, Deserialize)]
+pub struct SavedPlan {
+    format_version: u32,
+    kind: String,
+    /// The absolute path of the blueprint.
+    pub blueprint: PathBuf,
+    /// The digest of the blueprint, the lock file and the steps.
+    pub(super) digest: Digest,
+    /// Whether the plan retries changes that nodes have rolled back.
+    #[serde(default)]
+    pub(super) retry: bool,
+}
+
+impl SavedPlan {
+    /// Saves `plan`, which was computed with `retry`, to `path`. Refuses an unsafe plan.
+    pub fn write(context: &Context, plan: &PlanReport, retry: bool, path: &Path) -> Result<(), Error> {
+        plan.check()?;
+        let blueprint = context.project.blueprint_path();
+        let saved = Self {
+            format_version: 1,
+            kind: KIND.to_owned(),
+            blueprint: std::path::absolute(blueprint).unwrap_or_else(|_| blueprint.to_owned()),
+            digest: plan_digest(&context.project, &plan.forecast)?,
+            retry,
+        };
+        let text = serde_json::to_vec_pretty(&saved).map_err(|error| Error::of(ErrorClass::Other, &error))?;
+        write_file(path, &text, 0o600)
+    }
+
+    /// Reads a saved plan. Returns `None` if `file` holds anything else, such as a blueprint.
+    pub fn read(file: &Path) -> Result<Option<Self>, Error> {
+        let is_json = !is_stream(file)
+            && std::fs::File::open(file).is_ok_and(|mut open| {
+                let mut first = [0; 1];
+                std::io::Read::read_exact(&mut open, &mut first).is_ok() && first == *b"{"
+            });
+        if !is_json {
+            return Ok(None);
+        }
+        let text = std::fs::read(file).map_err(|error| Error::of(ErrorClass::Other, &error))?;
+        let saved = serde_json::from_slice::<Self>(&text).ok();
+        Ok(saved.filter(|saved| saved.kind == KIND && saved.format_version == 1))
+    }
+}
+
+/// The digest of blueprint, lock file and steps.
+pub(super) fn plan_digest(project: &Project, forecast: &Forecast) -> Result<Digest, Error> {
+    let blueprint = read_blueprint(project.blueprint_path())?;
+    let lock = project.read_lock()?;
+    let steps: Vec<_> = forecast
+        .rounds
+        .iter()
+        .map(|round| &round.steps)
+        .map(|steps| steps.iter().map(|step| &step.action).collect::<Vec<_>>())
+        .collect();
+    let all = serde_json::to_vec(&(blueprint, lock, steps))
+        .map_err(|error| Error::of(ErrorClass::Other, &error))?;
+    Ok(Digest::of(&all))
+}

@@ -1,0 +1,116 @@
+//! Changes the size of groups, and replaces the machine of a node.
+
+use std::collections::BTreeMap;
+
+use castrum_config::document::read;
+use castrum_config::document::scale::{ScaleError, scaled};
+use castrum_model::membership::{Charter, MemberChange};
+use castrum_model::names::{NodeName, Role};
+use castrum_planner::change::is_as_wanted;
+use castrum_planner::lock::{Lock, NodeLifecycle, StateChange, declared_nodes};
+
+use super::apply::{ApplyResult, Edit, Request, converge};
+use super::context::Context;
+use super::error::{Error, ErrorClass};
+use super::files::read_blueprint;
+use super::frontend::Frontend;
+use super::operation::Operation;
+use super::preview::{Preview, preview};
+
+/// The blueprint of a [`scale`] operation before and after its edit.
+pub struct Resize {
+    /// The edited blueprint, which is not written yet.
+    pub context: Context,
+    before: Vec<u8>,
+    after: String,
+}
+
+impl Resize {
+    /// Sets the node count of groups in a copy of the blueprint, and validates the result.
+    pub fn new(context: &Context, counts: &BTreeMap<String, u32>) -> Result<Self, Error> {
+        let path = context.project.blueprint_path();
+        let before = read_blueprint(path)?;
+        let after =
+            scaled(&read(&path.display().to_string(), &before), counts).map_err(|error| unable(&error))?;
+        Ok(Self { context: Context::of(path, after.as_bytes())?, before, after })
+    }
+}
+
+/// Applies a resized blueprint. The blueprint file is written once the user has approved the plan.
+pub async fn scale(resize: &Resize, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {
+    let Resize { context, before, after } = resize;
+    let operation = Operation::begin(context, frontend, "scale")?;
+    let edit = (after.as_bytes() != before.as_slice()).then_some(Edit { from: before, to: after });
+    converge(&operation, Request { edit, ..Request::default() }).await
+}
+
+fn unable(error: &ScaleError) -> Error {
+    let err = Error::of(ErrorClass::Usage, error);
+    match error {
+        ScaleError::NoGroup { hint, .. } => hint.iter().fold(err, |err, hint| err.hint(hint.clone())),
+        ScaleError::Listed { .. } => err.hint("add to `machines`, or take from it, in the blueprint"),
+    }
+}
+
+/// Drains a node and gives it a new machine.
+pub async fn replace_node(
+    context: &Context,
+    frontend: &dyn Frontend,
+    node: &NodeName,
+) -> Result<ApplyResult, Error> {
+    let operation = Operation::begin(context, frontend, "node replace")?;
+    let mut next = context.existing_lock()?;
+    require_declared(context, &next, node)?;
+    next.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+    converge(&operation, Request { next: Some(next), ..Request::default() }).await
+}
+
+/// Cancels the replacement of a node, unless it has begun. Returns whether a replacement was pending.
+pub async fn cancel_replacement(
+    context: &Context,
+    frontend: &dyn Frontend,
+    node: &NodeName,
+) -> Result<bool, Error> {
+    let _operation = Operation::begin(context, frontend, "node replace")?;
+    let mut lock = context.existing_lock()?;
+    require_declared(context, &lock, node)?;
+    let Preview { desired, observed, .. } = preview(context, frontend, Some(lock.clone())).await?;
+    let machine = &desired.nodes[node].machine;
+    if let Some(blind) = observed.blind.iter().find(|blind| blind.site == machine.site) {
+        let text = format!("the machine of {node} cannot be seen: {}", blind.reason);
+        return Err(Error::new(ErrorClass::Infrastructure, text).hint("run it again once its place answers"));
+    }
+    let refused = |text: String, hint: &str| Err(Error::new(ErrorClass::Refused, text).hint(hint));
+    if !observed.resources.contains_key(machine) {
+        let text = format!("the machine of {node} is gone already, or another is being made");
+        return refused(text, "`castrum apply` goes on with it");
+    }
+    let pinned = lock.state.is_replaced(node);
+    let started = matches!(lock.state.lifecycles().get(node), Some(NodeLifecycle::Replacing { .. }));
+    if started || (pinned && has_begun(&lock, desired.nodes[node].role, node)) {
+        return refused(format!("{node} has begun to leave"), "`castrum apply` goes on with its replacement");
+    }
+    if pinned && is_as_wanted(node, &desired, &observed) == Some(false) {
+        let text = format!("the machine of {node} was made otherwise than is declared and pinned by now");
+        return refused(text, "take the blueprint back, or `castrum rollback --images`");
+    }
+    lock.state.apply(StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at });
+    if pinned {
+        context.project.write_lock(&lock)?;
+    }
+    Ok(pinned)
+}
+
+/// Whether a master is a member of something no more, or is being expelled.
+fn has_begun(lock: &Lock, role: Role, node: &NodeName) -> bool {
+    let leaves = |charter: &Charter| {
+        let expelled = charter.change.as_ref().filter(|change| change.what == MemberChange::Expel);
+        !charter.seats.contains_key(node) || expelled.is_some_and(|change| change.node == *node)
+    };
+    role == Role::Master && lock.state.members().values().any(leaves)
+}
+
+fn require_declared(context: &Context, lock: &Lock, node: &NodeName) -> Result<(), Error> {
+    let nodes = declared_nodes(&context.blueprint, &lock.pins.sites);
+    if nodes.contains(node) { Ok(()) } else { Err(Error::unknown_node(node, nodes.iter())) }
+}

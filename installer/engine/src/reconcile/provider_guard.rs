@@ -1,0 +1,147 @@
+//! A provider wrapper that keeps a command within the pinned site and the removals that the user was shown.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use castrum_model::names::{ResourcePath, SiteName};
+use castrum_provider::{
+    Abilities, Blind, Ensured, Failure, FailureClass, Images, MachineSpec, Observation, Power, Provider,
+    Removed, Wanted, Within,
+};
+
+use super::Sites;
+
+impl Sites {
+    /// Makes `site` appear unobserved whenever it reports another identity than `pinned`, so that nothing is planned there.
+    pub fn require_identity(&mut self, site: &SiteName, pinned: &str) {
+        if let Some(provider) = self.0.get_mut(site) {
+            let guard = Guard::Identity { site: site.clone(), pinned: pinned.to_owned() };
+            *provider = Arc::new(Guarded { inner: Arc::clone(provider), guard });
+        }
+    }
+
+    /// Refuses to remove any resource that is not in `listed`.
+    #[must_use]
+    pub fn removing_only(mut self, listed: &BTreeSet<ResourcePath>) -> Self {
+        for provider in self.0.values_mut() {
+            *provider =
+                Arc::new(Guarded { inner: Arc::clone(provider), guard: Guard::Removals(listed.clone()) });
+        }
+        self
+    }
+}
+
+/// Describes how the observed identity differs from `pinned`. `None` if it matches, or if the site did not answer.
+pub fn identity_mismatch(pinned: &str, observation: &Observation) -> Option<String> {
+    let found = match observation.identity.as_deref() {
+        Some(found) => found,
+        None if observation.blind.iter().any(|blind| blind.kind.is_none()) => return None,
+        None => "no identity",
+    };
+    (found != pinned).then(|| format!("the lock file pins `{pinned}`, but the provider reports `{found}`"))
+}
+
+enum Guard {
+    Identity { site: SiteName, pinned: String },
+    Removals(BTreeSet<ResourcePath>),
+}
+
+struct Guarded {
+    inner: Arc<dyn Provider>,
+    guard: Guard,
+}
+
+#[async_trait]
+impl Provider for Guarded {
+    fn abilities(&self) -> Abilities {
+        self.inner.abilities()
+    }
+
+    async fn observe(&self) -> Observation {
+        let observation = self.inner.observe().await;
+        if let Guard::Identity { site, pinned } = &self.guard
+            && let Some(reason) = identity_mismatch(pinned, &observation)
+        {
+            let blind = vec![Blind { site: site.clone(), kind: None, reason }];
+            return Observation { blind, taken_at: observation.taken_at, ..Observation::default() };
+        }
+        observation
+    }
+
+    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
+        self.inner.ensure(wanted).await
+    }
+
+    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
+        if matches!(&self.guard, Guard::Removals(listed) if !listed.contains(path)) {
+            let text = format!("`{path}` was not deleted because it was not listed for removal");
+            return Err(Failure::new(FailureClass::Denied, text)
+                .with_hint("run the command again to review the removal"));
+        }
+        self.inner.remove(path).await
+    }
+
+    fn power(&self) -> Option<&dyn Power> {
+        self.inner.power()
+    }
+
+    fn images(&self) -> Option<&dyn Images> {
+        self.inner.images()
+    }
+
+    fn within(&self) -> Option<Within> {
+        self.inner.within()
+    }
+
+    async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
+        self.inner.preflight(machines).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_model::names::ClusterId;
+    use castrum_provider::{NetworkSpec, ResourceSpec};
+    use castrum_provider_sim::{Settings, Sim, World};
+
+    use super::*;
+
+    /// Runs `test` on a simulated site `here` in the account `prod` with the networks `a` and `b`.
+    fn with_site(test: impl AsyncFnOnce(Sites, [ResourcePath; 2])) {
+        castrum_provider_sim::runtime().unwrap().block_on(async {
+            let paths =
+                ["here/network/a", "here/network/b"].map(|path| path.parse::<ResourcePath>().unwrap());
+            let settings = Settings { account: Some("prod".to_owned()), ..Settings::instant() };
+            let world = World::new(ClusterId::from_bytes([7; 6]));
+            let sim = Sim::with(&world, paths[0].site.clone(), settings).unwrap();
+            for path in paths.clone() {
+                let spec = ResourceSpec::Network(NetworkSpec { nodes: 1, cidr: None });
+                sim.ensure(&Wanted { path, spec, boot_data: None }).await.unwrap();
+            }
+            test(Sites([(paths[0].site.clone(), Arc::new(sim) as Arc<dyn Provider>)].into()), paths).await;
+        });
+    }
+
+    #[test]
+    fn only_listed_resources_are_removed() {
+        with_site(async |sites, [listed, other]| {
+            let sites = sites.removing_only(&[listed.clone()].into());
+            let provider = sites.of(&listed).unwrap();
+            assert_eq!(provider.remove(&listed).await.unwrap(), Removed::Removed);
+            assert!(!provider.remove(&other).await.unwrap_err().class.is_retryable());
+            assert_eq!(sites.observe().await.seen.into_keys().collect::<Vec<_>>(), [other]);
+        });
+    }
+
+    #[test]
+    fn a_site_with_another_identity_is_blind() {
+        with_site(async |mut sites, [path, _]| {
+            sites.require_identity(&path.site, "prod");
+            assert_eq!(sites.observe().await.seen.len(), 2);
+            sites.require_identity(&path.site, "staging");
+            let observation = sites.observe().await;
+            assert!(observation.seen.is_empty() && observation.blind[0].reason.contains("`staging`"));
+        });
+    }
+}

@@ -1,0 +1,158 @@
+//! Detects units in a crash loop, and keeps their last log lines so that the node's status shows the cause.
+//!
+//! Starts are counted by systemd's invocation ID, which covers restarts by systemd and retries by the agent alike.
+
+use std::collections::BTreeMap;
+
+use castrum_model::manifest::Manifest;
+use castrum_model::names::{ComponentName, Timestamp};
+use castrum_model::status::Phase;
+
+use crate::decide::Decision;
+use crate::facts::{NodeFacts, UnitSnapshot, UnitState};
+
+/// A crash loop is at least this many crashes in a row,
+const LOOP_CRASHES: u32 = 5;
+/// over at least this many milliseconds.
+const LOOP_MS: u64 = 20_000;
+/// A process that stays up for this many milliseconds ends the row.
+const STABLE_MS: u64 = 15_000;
+
+/// The crashes of the components that are not healthy.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Crashes {
+    units: BTreeMap<ComponentName, History>,
+}
+
+/// The starts of one unit since it was last healthy. Times are milliseconds since boot.
+#[derive(Debug, Clone, Default)]
+struct History {
+    invocation: Option<String>,
+    started: Timestamp,
+    crashes: u32,
+    first_crash: Timestamp,
+    log: Vec<String>,
+}
+
+impl Crashes {
+    /// Takes in the current state of the units. Returns the components whose log should be read.
+    pub(crate) fn observe(
+        &mut self,
+        manifest: &Manifest,
+        facts: &NodeFacts,
+        decision: &Decision,
+        units: &BTreeMap<ComponentName, UnitSnapshot>,
+        now: Timestamp,
+    ) -> Vec<ComponentName> {
+        let mut read_logs = Vec::new();
+        let mut previous = std::mem::take(&mut self.units);
+        for component in &manifest.components {
+            let name = &component.name;
+            let started_with = facts.components.get(name).and_then(|held| held.unit.started_with.as_ref());
+            let healthy = decision.phases.get(name).is_some_and(|progress| progress.phase == Phase::Healthy);
+            // Crashes of another configuration say nothing about this one.
+            if healthy || started_with != Some(&component.process_digest()) {
+                continue;
+            }
+            let mut history = previous.remove(name).unwrap_or_default();
+            let crashed = units.get(name).is_some_and(|unit| history.observe(unit, now));
+            if crashed && (history.crashes <= LOOP_CRASHES || history.crashes.is_multiple_of(10)) {
+                read_logs.push(name.clone());
+            }
+            self.units.insert(name.clone(), history);
+        }
+        read_logs
+    }
+
+    /// The next time at which a unit that crashed will have been up for long enough to count as stable.
+    pub(crate) fn next_stable(&self, now: Timestamp) -> Option<Timestamp> {
+        let crashed = self.units.values().filter(|history| history.crashes > 0);
+        crashed.map(|history| history.started.plus(STABLE_MS)).filter(|stable| *stable > now).min()
+    }
+
+    /// Stores the last log lines of a component, unless it has become healthy since they were requested.
+    pub(crate) fn set_log(&mut self, name: &ComponentName, log: Vec<String>) {
+        if let Some(history) = self.units.get_mut(name) {
+            history.log = log;
+        }
+    }
+
+    /// Whether the component's unit is in a crash loop.
+    pub(crate) fn is_looping(&self, name: &ComponentName) -> bool {
+        self.units.get(name).is_some_and(History::is_looping)
+    }
+
+    /// The last journal lines of the component's unit; empty unless it has crashed.
+    pub(crate) fn log(&self, name: &ComponentName) -> Vec<String> {
+        self.units.get(name).map(|history| history.log.clone()).unwrap_or_default()
+    }
+}
+
+impl History {
+    /// Returns whether the unit was started again since the last call.
+    fn observe(&mut self, unit: &UnitSnapshot, now: Timestamp) -> bool {
+        if unit.invocation.is_none() || unit.invocation == self.invocation {
+            let is_down = unit.state == UnitState::Failed || unit.awaits_restart;
+            if !is_down && now.since(self.started) >= STABLE_MS {
+                self.crashes = 0;
+            }
+            return false;
+        }
+        self.started = now;
+        if std::mem::replace(&mut self.invocation, unit.invocation.clone()).is_none() {
+            return false;
+        }
+        if self.crashes == 0 {
+            self.first_crash = now;
+        }
+        self.crashes += 1;
+        true
+    }
+
+    fn is_looping(&self) -> bool {
+        self.crashes >= LOOP_CRASHES && self.started.since(self.first_crash) >= LOOP_MS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn running(start: u64) -> UnitSnapshot {
+        UnitSnapshot {
+            state: UnitState::Active,
+            invocation: Some(start.to_string()),
+            ..UnitSnapshot::default()
+        }
+    }
+
+    /// A unit that is started `starts` times, and each time runs for `seconds`.
+    fn history(starts: u64, seconds: u64) -> History {
+        let mut history = History::default();
+        for start in 0..starts {
+            history.observe(&running(start), Timestamp(start * seconds * 1000));
+            history.observe(&running(start), Timestamp((start + 1) * seconds * 1000));
+        }
+        history
+    }
+
+    #[test]
+    fn only_many_quick_crashes_over_some_time_are_a_crash_loop() {
+        assert!(history(22, 1).is_looping());
+        assert!(history(6, 10).is_looping());
+        assert!(!history(15, 1).is_looping(), "it may be waiting for a peer");
+        assert!(!history(5, 10).is_looping(), "a few restarts on a busy machine");
+        assert!(!history(50, 30).is_looping(), "each start times out");
+    }
+
+    #[test]
+    fn a_crash_loop_ends_when_the_process_stays_up_but_not_while_it_waits_for_a_restart() {
+        let mut history = history(22, 1);
+        let waiting = UnitSnapshot { awaits_restart: true, ..running(21) };
+        history.observe(&waiting, Timestamp(60_000));
+        assert!(history.is_looping());
+        history.observe(&running(22), Timestamp(61_000));
+        history.observe(&running(22), Timestamp(61_000 + STABLE_MS));
+        assert!(!history.is_looping());
+    }
+}

@@ -1,0 +1,61 @@
+//! Orders manifests by generation. Nodes and relays accept only a newer manifest, whichever peer offers it.
+
+use std::cmp::Ordering;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use castrum_model::manifest::{Manifest, SignedManifest};
+use castrum_model::planted;
+use castrum_model::wire::Published;
+
+/// A manifest in the form in which it is delivered and stored: signed on a real node, plain in the simulator.
+pub trait Envelope: Debug + Clone + PartialEq {
+    /// The generation and content digest, which are known even if the manifest cannot be parsed.
+    fn version(&self) -> Published;
+
+    /// The manifest, without any signature check; `None` if it cannot be parsed.
+    fn contents(&self) -> Option<Arc<Manifest>>;
+}
+
+impl Envelope for SignedManifest {
+    fn version(&self) -> Published {
+        Published { generation: self.generation, content: self.content.clone() }
+    }
+
+    fn contents(&self) -> Option<Arc<Manifest>> {
+        serde_json::from_str(&self.manifest).ok().map(Arc::new)
+    }
+}
+
+impl Envelope for Arc<Manifest> {
+    fn version(&self) -> Published {
+        Published { generation: self.generation, content: self.content.clone() }
+    }
+
+    fn contents(&self) -> Option<Arc<Manifest>> {
+        Some(Arc::clone(self))
+    }
+}
+
+/// How an offered manifest compares to the stored one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Offer {
+    /// It has a higher generation.
+    Newer,
+    /// It is the same manifest.
+    Held,
+    /// It has a lower generation.
+    Older,
+    /// It has the same generation and different content.
+    OtherContent,
+}
+
+/// Compares an offered manifest to the stored one.
+pub fn judge_offer(held: &Published, offered: &Published) -> Offer {
+    match offered.generation.cmp(&held.generation) {
+        Ordering::Less if !planted!(OlderTaken) => Offer::Older,
+        Ordering::Equal if offered.content == held.content => Offer::Held,
+        Ordering::Equal => Offer::OtherContent,
+        Ordering::Less | Ordering::Greater => Offer::Newer,
+    }
+}

@@ -1,0 +1,317 @@
+//! [`NodeMachine`]: the rules of the node agent, shared by the daemon and the simulator.
+//!
+//! A driver owns the machine, performs all I/O, and runs one round after every event:
+//!
+//! ```text
+//! events:  accept(manifest) · finish_action(..) · set_log(..) · a unit or a check changed · wake-up time
+//!
+//! round:   resolve_starts ──▶ observe the host ──▶ reconcile ──▶ begin_action, for each ──▶ run checks ──▶ write_status
+//! ```
+//!
+//! The machine saves each change of its [`NodeState`] through the [`Backend`] before the change takes effect. If the save fails,
+//! the state stays as it was. The driver therefore never acts on state that a crash could lose.
+
+mod actions;
+mod manifests;
+mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::names::{ComponentName, NodeName, Timestamp};
+use castrum_model::status::{CheckResult, NodeStatus, Phase};
+
+use crate::bake::{Bake, BakeOutcome};
+use crate::batch_rollback::recalled;
+use crate::crash_loop::Crashes;
+use crate::decide::{Decision, decide, runs};
+use crate::facts::{Action, Attempt, HeldFacts, NodeFacts, UnitFacts, UnitSnapshot};
+use crate::generation::Envelope;
+use crate::state::{ComponentState, NodeState};
+
+pub use manifests::Rejection;
+
+/// How long a successful action delays an identical one, in milliseconds.
+const REMEMBER_SUCCESS_MS: u64 = 60_000;
+/// How long a restarted agent may keep the previous status while it observes the node again, in milliseconds.
+const WARM_UP_MS: u64 = 5_000;
+
+/// What the machine needs from its driver: the node's identity, signature checks and durable storage.
+pub trait Backend: Debug {
+    /// The form in which manifests arrive and are stored.
+    type Envelope: Envelope;
+    /// Why a manifest is not authentic, or cannot be parsed.
+    type VerifyError: Error + 'static;
+    /// Why the state cannot be saved.
+    type SaveError: Error + 'static;
+
+    /// The name of this node.
+    fn node(&self) -> &NodeName;
+
+    /// Distinguishes this machine from earlier and later machines with the same node name.
+    fn incarnation(&self) -> String;
+
+    /// Whether a key that the node trusts signed the manifest. This agent need not be able to parse it.
+    fn is_trusted(&self, envelope: &Self::Envelope) -> bool;
+
+    /// Checks the signature and parses the manifest.
+    fn verify(&self, envelope: &Self::Envelope) -> Result<Arc<Manifest>, Self::VerifyError>;
+
+    /// Stores the state durably and atomically.
+    fn save(&mut self, state: &NodeState<Self::Envelope>) -> Result<(), Self::SaveError>;
+
+    /// The error with its causes, in one line for the node's status.
+    fn describe(error: &Self::SaveError) -> String {
+        error.to_string()
+    }
+}
+
+/// The current time on both of the node's clocks.
+#[derive(Debug, Clone, Copy)]
+pub struct Now {
+    /// The time for timeouts and backoff. It never jumps.
+    pub monotonic: Timestamp,
+    /// The time for timestamps in the node's status.
+    pub wall: Timestamp,
+}
+
+/// What the driver sees on the host at the start of a round.
+#[derive(Debug)]
+pub struct Observation {
+    /// The [`NodeMachine::manifest`] for which the host was observed.
+    pub manifest: Arc<Manifest>,
+    /// The facts about files, blobs, accounts and credentials. The machine fills in all other facts.
+    pub files: NodeFacts,
+    /// An entry for each of the [`NodeMachine::watched_components`].
+    pub components: BTreeMap<ComponentName, ComponentObservation>,
+    /// Whether a log that an earlier round requested is still being read. A rollback waits for it, in order to record it.
+    pub reading_logs: bool,
+}
+
+/// What the driver sees of one component.
+#[derive(Debug, Default)]
+pub struct ComponentObservation {
+    /// Its systemd unit.
+    pub unit: UnitSnapshot,
+    /// The last results of its current checks against its current process.
+    pub checks: BTreeMap<String, CheckResult>,
+    /// The number of its tasks on this node; `None` if they are not counted.
+    pub workload: Option<u32>,
+}
+
+/// The result of [`NodeMachine::reconcile`].
+#[derive(Debug)]
+pub struct Round {
+    /// The manifest that the node converges to.
+    pub manifest: Arc<Manifest>,
+    /// The observation, combined with the machine's state.
+    pub facts: NodeFacts,
+    /// The actions that are due, and the phase of each component.
+    pub decision: Decision,
+    /// The state of the change that was baking at the start of the round.
+    pub bake: Option<BakeOutcome>,
+    /// Components that crashed. The driver reads their logs and passes them to [`NodeMachine::set_log`].
+    pub read_logs: Vec<ComponentName>,
+    /// When to run the next round, unless an event comes first.
+    pub wake_at: Option<Timestamp>,
+    units: BTreeMap<ComponentName, UnitSnapshot>,
+}
+
+/// The state machine of one agent process.
+#[derive(Debug, Clone)]
+pub struct NodeMachine<B: Backend> {
+    backend: B,
+    state: NodeState<B::Envelope>,
+    /// `state.manifest`, parsed and with any batch rollback applied. `None` if it is untrusted or cannot be parsed.
+    accepted: Option<Arc<Manifest>>,
+    /// `state.before`, parsed.
+    before: Option<Arc<Manifest>>,
+    /// `state.former`, parsed.
+    former: Option<Arc<Manifest>>,
+    /// A manifest that could not be saved, and when to retry. No peer sends it a second time.
+    unsaved: Option<(B::Envelope, Timestamp)>,
+    bake: Option<Bake>,
+    running: BTreeSet<Action>,
+    attempts: BTreeMap<Action, Attempt>,
+    crashes: Crashes,
+    warm_up_until: Option<Timestamp>,
+}
+
+impl<B: Backend> NodeMachine<B> {
+    /// Loads a saved state. Call [`Self::start`] before the first round.
+    pub fn new(backend: B, state: NodeState<B::Envelope>) -> Self {
+        // These two were verified when they were accepted, possibly with a key that has been rotated since.
+        let [before, former] = [&state.before, &state.former].map(|stored| stored.as_ref()?.contents());
+        let accepted = state.manifest.as_ref().and_then(|stored| backend.verify(stored).ok());
+        Self {
+            accepted: accepted.map(|manifest| recalled(manifest, former.as_deref())),
+            backend,
+            state,
+            before,
+            former,
+            unsaved: None,
+            bake: None,
+            running: BTreeSet::new(),
+            attempts: BTreeMap::new(),
+            crashes: Crashes::default(),
+            warm_up_until: None,
+        }
+    }
+
+    /// Starts the timers of a new agent process whose first status is `status`. An interrupted bake starts over.
+    pub fn start(&mut self, status: &NodeStatus, now: Timestamp) {
+        self.restart_bake(now);
+        self.warm_up_until = (!status.components.is_empty()).then(|| now.plus(WARM_UP_MS));
+    }
+
+    /// The backend.
+    pub fn backend(&self) -> &B {
+        &self.backend
+    }
+
+    /// The persistent state, as it was last saved.
+    pub fn state(&self) -> &NodeState<B::Envelope> {
+        &self.state
+    }
+
+    /// The components that are installed, or that the manifest names.
+    pub fn watched_components(&self) -> BTreeSet<ComponentName> {
+        let wanted = self.manifest().into_iter().flat_map(|manifest| &manifest.components);
+        self.state.components.keys().chain(wanted.map(|component| &component.name)).cloned().collect()
+    }
+
+    /// Decides what is due, records which components are healthy, and evaluates the change that is baking.
+    ///
+    /// Returns `None` if the node rolled back. The driver must then observe the host again, for the previous manifest.
+    pub fn reconcile(&mut self, observation: Observation, now: Now) -> Result<Option<Round>, B::SaveError> {
+        let Observation { manifest, files, mut components, reading_logs } = observation;
+        self.attempts.retain(|action, attempt| {
+            action.starts()
+                || attempt.error.is_some()
+                || now.monotonic.since(attempt.last) < REMEMBER_SUCCESS_MS
+        });
+        let facts = self.facts(files, &mut components);
+        let decision = decide(&manifest, &facts, now.monotonic);
+        self.record_healthy(&manifest, &decision)?;
+
+        let bake = self.baking().zip(self.bake.as_mut());
+        let bake =
+            bake.map(|((before, next), bake)| bake.judge(&before, &next, &facts, &decision, now.monotonic));
+        let mut next_evaluation = None;
+        match &bake {
+            Some(BakeOutcome::GoesOn(until)) => next_evaluation = Some(*until),
+            Some(BakeOutcome::Passed | BakeOutcome::Stays(_)) => self.end_bake()?,
+            Some(BakeOutcome::Failed(reason)) if !reading_logs => {
+                self.roll_back(reason.clone(), now.wall)?;
+                return Ok(None);
+            }
+            Some(BakeOutcome::Failed(_)) | None => {}
+        }
+
+        let units = components.into_iter().map(|(name, observed)| (name, observed.unit)).collect();
+        let read_logs = self.crashes.observe(&manifest, &facts, &decision, &units, now.monotonic);
+        let wake_at = [decision.wake_at, next_evaluation, self.crashes.next_stable(now.monotonic)];
+        let wake_at = wake_at.into_iter().flatten().min();
+        Ok(Some(Round { manifest, facts, decision, bake, read_logs, wake_at, units }))
+    }
+
+    /// Whether the component's checks should run: it is running and has joined, and its process is not about to be replaced.
+    /// Call it after beginning the round's actions.
+    pub fn runs_checks(&self, round: &Round, component: &ComponentManifest) -> bool {
+        let name = &component.name;
+        let phase = round.decision.phases.get(name).map(|progress| progress.phase);
+        let is_up = |held: &HeldFacts| component.unit.is_none() || runs(component, held);
+        matches!(phase, Some(Phase::Settling | Phase::Healthy | Phase::Failing))
+            && !self.is_starting(name)
+            && round.facts.components.get(name).is_some_and(is_up)
+    }
+
+    /// Stores the last log lines of a component from [`Round::read_logs`].
+    pub fn set_log(&mut self, component: &ComponentName, log: Vec<String>) {
+        self.crashes.set_log(component, log);
+    }
+
+    /// Combines the observation with the machine's state. Moves the check results out of `observed`.
+    fn facts(
+        &self,
+        files: NodeFacts,
+        observed: &mut BTreeMap<ComponentName, ComponentObservation>,
+    ) -> NodeFacts {
+        let mut components = BTreeMap::new();
+        for (name, state) in &self.state.components {
+            let observed = observed.entry(name.clone()).or_default();
+            let held = HeldFacts {
+                wave: state.wave,
+                unit: UnitFacts {
+                    state: observed.unit.state,
+                    restarts: observed.unit.restarts,
+                    since: observed.unit.since_boot,
+                    started_with: state.started.clone(),
+                    fixed: state.fixed.clone(),
+                },
+                member: state.member,
+                founding: state.founding,
+                joining: state.joining,
+                asked: state.asked,
+                workload: observed.workload,
+                settled: state.settled.clone(),
+                restored: state.restored.clone(),
+                seated: state.seated,
+                checks: std::mem::take(&mut observed.checks),
+            };
+            components.insert(name.clone(), held);
+        }
+        NodeFacts {
+            units_loaded: self.state.units_loaded.clone(),
+            components,
+            preflight: self.state.preflight.clone(),
+            on_probation: self.bake.is_some(),
+            attempts: self.attempts.values().cloned().collect(),
+            ..files
+        }
+    }
+
+    /// Records the configuration of each healthy component as good, and resets the backoff of its actions.
+    fn record_healthy(&mut self, manifest: &Manifest, decision: &Decision) -> Result<(), B::SaveError> {
+        for component in &manifest.components {
+            if decision.phases.get(&component.name).is_none_or(|progress| progress.phase != Phase::Healthy) {
+                continue;
+            }
+            self.attempts.retain(|action, _| action.component() != Some(&component.name));
+            self.update_component(&component.name, |state| {
+                (state.settled, state.fixed) = (Some(component.process_digest()), component.fixed_digest());
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Changes the persistent state. Nothing is saved if nothing changes, and nothing changes if the save fails.
+    fn update(&mut self, change: impl FnOnce(&mut NodeState<B::Envelope>)) -> Result<(), B::SaveError> {
+        let mut next = self.state.clone();
+        change(&mut next);
+        if next != self.state {
+            self.backend.save(&next)?;
+            self.state = next;
+        }
+        Ok(())
+    }
+
+    /// Changes the persistent state of one component, if it is installed.
+    fn update_component(
+        &mut self,
+        name: &ComponentName,
+        change: impl FnOnce(&mut ComponentState),
+    ) -> Result<(), B::SaveError> {
+        let Some(current) = self.state.components.get(name) else { return Ok(()) };
+        let mut next = current.clone();
+        change(&mut next);
+        // This runs in every round, and usually changes nothing: avoid copying the stored manifests.
+        if next == *current {
+            return Ok(());
+        }
+        self.update(|state| drop(state.components.insert(name.clone(), next)))
+    }
+}

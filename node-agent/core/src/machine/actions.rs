@@ -1,0 +1,179 @@
+//! Tracks running actions, and records each one before it begins and after it ends.
+//!
+//! The agent can die, and another manifest can arrive, between the two.
+
+use castrum_model::availability::Asked;
+use castrum_model::names::{ComponentName, Timestamp};
+use castrum_model::preflight::{Measures, Report, judge};
+
+use super::{Backend, NodeMachine, Now, Round};
+use crate::facts::{Action, Attempt, Restored, UnitSnapshot};
+use crate::state::StartIntent;
+
+impl<B: Backend> NodeMachine<B> {
+    /// Whether no action is running.
+    pub fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    /// Finds out whether starts happened that failed, or that a previous agent process requested.
+    ///
+    /// `unit` returns the current state of a component's unit, or `None` if that is not known yet.
+    pub fn resolve_starts(
+        &mut self,
+        unit: impl Fn(&ComponentName) -> Option<UnitSnapshot>,
+    ) -> Result<(), B::SaveError> {
+        let open = self
+            .state
+            .components
+            .iter()
+            .filter(|(name, state)| state.intent.is_some() && !self.is_starting(name));
+        let open: Vec<_> = open.filter_map(|(name, _)| Some((name.clone(), unit(name)?))).collect();
+        for (name, unit) in open {
+            self.update_component(&name, |state| state.resolve_intent(&unit))?;
+        }
+        Ok(())
+    }
+
+    /// Records that one of the round's actions begins. Returns `false` if it has to wait for a later round. Otherwise the driver
+    /// must perform it and call [`Self::finish_action`].
+    pub fn begin_action(&mut self, round: &Round, action: &Action) -> Result<bool, B::SaveError> {
+        // A rollback needs the files of the previous manifest.
+        let deletes_too_early = self.bake.is_some() && matches!(action, Action::Collect { .. });
+        if deletes_too_early || self.running.iter().any(|running| running.conflicts_with(action)) {
+            return Ok(false);
+        }
+        self.record_intent(round, action)?;
+        self.running.insert(action.clone());
+        Ok(true)
+    }
+
+    /// Records the end of an action. A preflight passes its measurements in `result`; without any, the machine passes.
+    ///
+    /// Returns the error if the action failed, or if its success could not be saved. An action that this process did not begin is
+    /// ignored.
+    pub fn finish_action(
+        &mut self,
+        action: &Action,
+        result: Result<Option<Measures>, String>,
+        now: Now,
+    ) -> Option<String> {
+        let action = self.running.take(action)?;
+        let result = result.and_then(|measures| match action {
+            Action::Preflight { .. } => self.record_preflight(measures.as_ref(), now.wall),
+            _ => self.record_success(&action).map_err(|error| B::describe(&error)),
+        });
+        let error = result.err();
+        let count = self.attempts.get(&action).map_or(0, |attempt| attempt.count) + 1;
+        let attempt = Attempt { action: action.clone(), count, last: now.monotonic, error: error.clone() };
+        self.attempts.insert(action, attempt);
+        error
+    }
+
+    pub(super) fn is_starting(&self, component: &ComponentName) -> bool {
+        self.running.iter().any(|action| action.starts() && action.component() == Some(component))
+    }
+
+    fn record_intent(&mut self, round: &Round, action: &Action) -> Result<(), B::SaveError> {
+        if let Some((component, epoch)) = action.joins(&round.manifest) {
+            return self.update_component(component, |state| state.joining = Some(epoch));
+        }
+        match action {
+            Action::Activate { .. } => self.update(|state| {
+                for component in &round.manifest.components {
+                    let state = state.components.entry(component.name.clone()).or_default();
+                    (state.wave, state.applied) = (component.wave, Some(component.digest.clone()));
+                }
+            }),
+            Action::Start { component, process } | Action::Restart { component, process } => {
+                let before = round.units.get(component).and_then(|unit| unit.invocation.clone());
+                let intent = StartIntent { process: process.clone(), before };
+                self.update_component(component, |state| state.intent = Some(intent))
+            }
+            Action::Ask { component, .. } => {
+                self.update_component(component, |state| state.asked = Asked::Unsure)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn record_success(&mut self, action: &Action) -> Result<(), B::SaveError> {
+        match action {
+            Action::Start { component, process } | Action::Restart { component, process } => {
+                self.update_component(component, |state| state.record_start(process.clone()))
+            }
+            Action::ReloadUnit { component, process } => {
+                self.update_component(component, |state| state.started = Some(process.clone()))
+            }
+            Action::Reload { units } => self.update(|state| state.units_loaded = Some(units.clone())),
+            Action::Join { component } => self.record_join(component, None),
+            Action::Leave { component } => {
+                self.update_component(component, |state| (state.member, state.joining) = (false, None))
+            }
+            Action::Restore { component, id } => self.record_restore(component, id),
+            Action::Seat { component, serial } => {
+                self.update_component(component, |state| state.seated = Some(*serial))
+            }
+            Action::Ask { component, want } => {
+                self.update_component(component, |state| state.asked = Asked::Granted(*want))
+            }
+            Action::Forget { component } => self.update(|state| drop(state.components.remove(component))),
+            _ => Ok(()),
+        }
+    }
+
+    fn record_restore(&mut self, component: &ComponentName, id: &str) -> Result<(), B::SaveError> {
+        let manifest = self.manifest().cloned();
+        let named = manifest.iter().flat_map(|manifest| &manifest.components).find(|c| c.name == *component);
+        let Some(restore) = named.and_then(|component| component.restore.as_ref()).filter(|r| r.id == id)
+        else {
+            // The manifest has changed meanwhile. `joining` stays set, so the node will leave the cluster that it restored.
+            return Ok(());
+        };
+        let restored = Restored { id: id.to_owned(), snapshot: restore.snapshot.digest.clone() };
+        if named.is_some_and(|component| component.membership.is_some()) {
+            return self.record_join(component, Some(restored));
+        }
+        self.update_component(component, |state| state.restored = Some(restored))
+    }
+
+    /// Records a new membership. Memberships that exist inside it have to be joined again.
+    fn record_join(
+        &mut self,
+        component: &ComponentName,
+        restored: Option<Restored>,
+    ) -> Result<(), B::SaveError> {
+        let manifest = self.manifest().cloned();
+        self.update(|state| {
+            for nested in manifest.iter().flat_map(|manifest| manifest.founded_on(component)) {
+                if let Some(nested) = state.components.get_mut(nested) {
+                    nested.member = false;
+                }
+            }
+            if let Some(joined) = state.components.get_mut(component) {
+                joined.restored = restored.or(joined.restored.take());
+                joined.record_join();
+            }
+        })
+    }
+
+    /// Saves the preflight report. Fails if the report blocks the installation, so that the preflight is retried with backoff.
+    fn record_preflight(&mut self, measures: Option<&Measures>, now: Timestamp) -> Result<(), String> {
+        let Some(manifest) = self.manifest().cloned() else { return Ok(()) };
+        let Some(preflight) = &manifest.preflight else { return Ok(()) };
+        let previous = self.state.preflight.as_ref().filter(|report| report.of == preflight.of);
+        let report = Report {
+            of: preflight.of.clone(),
+            at: now,
+            attempt: previous.map_or(0, |report| report.attempt) + 1,
+            lacks: measures.map(|measures| judge(&preflight.demands, measures)).unwrap_or_default(),
+            // `write_status` computes this field.
+            holds: false,
+        };
+        let blocks = measures.is_some_and(|measures| measures.bare)
+            && report.errors_beside(&manifest.excused).next().is_some();
+        let failure = report.summary().filter(|_| blocks);
+        self.update(|state| state.preflight = Some(report)).map_err(|error| B::describe(&error))?;
+        failure.map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,200 @@
+//! Accepts or rejects manifests, and keeps the earlier ones that a rollback may need.
+
+use std::sync::Arc;
+
+use castrum_model::manifest::Manifest;
+use castrum_model::names::{NodeName, Timestamp};
+use castrum_model::status::{FellBack, RollbackReason, WayBack};
+
+use super::{Backend, NodeMachine};
+use crate::bake::{Bake, changed, is_tried};
+use crate::batch_rollback::{keeps_former, recalled, way_back};
+use crate::generation::{Envelope as _, Offer, judge_offer};
+
+/// The pause before a manifest that could not be saved is tried again, in milliseconds.
+const RETRY_SAVE_MS: u64 = 2_000;
+
+/// Why a manifest is not accepted.
+#[derive(Debug, thiserror::Error)]
+pub enum Rejection<B: Backend> {
+    /// It is not signed for this cluster, or cannot be parsed.
+    #[error("the manifest is not taken")]
+    Unverified(#[source] B::VerifyError),
+    /// It is for another node.
+    #[error("the manifest is for `{0}`")]
+    OtherNode(NodeName),
+    /// It is for an earlier or later machine with this node's name.
+    #[error("the manifest is for another machine of that name: {0}")]
+    OtherMachine(String),
+    /// The node has a newer manifest.
+    #[error("the manifest has generation {offered}, and this node holds {held}")]
+    Older {
+        /// The generation of the rejected manifest.
+        offered: u64,
+        /// The generation of the node's manifest.
+        held: u64,
+    },
+    /// Its content differs from that of the node's manifest.
+    #[error("the manifest has other content than the generation {0} that this node holds")]
+    OtherContent(u64),
+    /// It could not be saved.
+    #[error("write the manifest down")]
+    Save(#[source] B::SaveError),
+}
+
+/// A stored manifest together with its parsed form.
+type Stored<B> = (<B as Backend>::Envelope, Arc<Manifest>);
+
+impl<B: Backend> NodeMachine<B> {
+    /// The manifest that the node converges to: the accepted one, or the last good one after a rollback.
+    pub fn manifest(&self) -> Option<&Arc<Manifest>> {
+        let before = self.before.as_ref().filter(|_| self.state.fell_back.is_some());
+        before.or(self.accepted.as_ref())
+    }
+
+    /// The generation of the accepted manifest, even after a rollback; 0 if there is none.
+    pub fn generation(&self) -> u64 {
+        self.state.manifest.as_ref().map_or(0, |stored| stored.version().generation)
+    }
+
+    /// Accepts a manifest if it is authentic, meant for this machine and not outdated. Returns whether it is new.
+    ///
+    /// A manifest that cannot be saved is kept in memory; see [`Self::take_unsaved`].
+    pub fn accept(&mut self, envelope: B::Envelope, now: Timestamp) -> Result<bool, Rejection<B>> {
+        let manifest = self.verify(&envelope)?;
+        if let Some(other) =
+            manifest.incarnation.as_ref().filter(|named| **named != self.backend.incarnation())
+        {
+            return Err(Rejection::OtherMachine(other.clone()));
+        }
+        let offered = envelope.version();
+        // A stored manifest that this agent cannot parse still counts. One that is no longer trusted does not.
+        let held = self.state.manifest.as_ref().filter(|held| self.backend.is_trusted(held));
+        let is_new = match held.map(|held| judge_offer(&held.version(), &offered)) {
+            None | Some(Offer::Newer) => true,
+            Some(Offer::Held) => self.accepted.is_none(),
+            Some(Offer::Older) => {
+                return Err(Rejection::Older { offered: offered.generation, held: self.generation() });
+            }
+            Some(Offer::OtherContent) => return Err(Rejection::OtherContent(self.generation())),
+        };
+        if is_new {
+            if let Err(error) = self.store(envelope.clone(), manifest) {
+                self.unsaved = Some((envelope, now.plus(RETRY_SAVE_MS)));
+                return Err(Rejection::Save(error));
+            }
+            self.attempts.clear();
+            self.restart_bake(now);
+        }
+        self.unsaved.take_if(|(unsaved, _)| unsaved.version().generation <= offered.generation);
+        Ok(is_new)
+    }
+
+    /// The manifest that could not be saved, once it is time to pass it to [`Self::accept`] again.
+    pub fn take_unsaved(&mut self, now: Timestamp) -> Option<B::Envelope> {
+        self.unsaved.take_if(|(_, retry_at)| *retry_at <= now).map(|(envelope, _)| envelope)
+    }
+
+    /// When [`Self::take_unsaved`] will return a manifest.
+    pub fn retry_unsaved_at(&self) -> Option<Timestamp> {
+        self.unsaved.as_ref().map(|(_, retry_at)| *retry_at)
+    }
+
+    /// Replaces the accepted manifest with the same one under a signature that the backend trusts. Nothing else changes.
+    pub fn replace_signature(&mut self, envelope: B::Envelope) -> Result<(), Rejection<B>> {
+        let manifest = self.verify(&envelope)?;
+        if let Some(held) = &self.state.manifest {
+            let (held, offered) = (held.version(), envelope.version());
+            if offered.generation < held.generation {
+                return Err(Rejection::Older { offered: offered.generation, held: held.generation });
+            }
+            if offered != held {
+                return Err(Rejection::OtherContent(held.generation));
+            }
+        }
+        self.update(|state| state.manifest = Some(envelope)).map_err(Rejection::Save)?;
+        self.accepted = Some(recalled(manifest, self.former.as_deref()));
+        Ok(())
+    }
+
+    /// The batch rollback that is possible from the accepted manifest.
+    pub(crate) fn way_back(&self) -> Option<WayBack> {
+        way_back(self.former.as_ref()?, self.accepted.as_ref()?)
+    }
+
+    /// The last good manifest and the accepted one, while the accepted one bakes.
+    pub(crate) fn baking(&self) -> Option<(Arc<Manifest>, Arc<Manifest>)> {
+        let (before, next) = (self.before.as_ref()?, self.accepted.as_ref()?);
+        self.state.fell_back.is_none().then(|| (Arc::clone(before), Arc::clone(next)))
+    }
+
+    pub(super) fn restart_bake(&mut self, now: Timestamp) {
+        self.bake = self.baking().map(|_| Bake::begun(now));
+    }
+
+    /// Keeps the accepted manifest, and drops the last good one.
+    pub(crate) fn end_bake(&mut self) -> Result<(), B::SaveError> {
+        self.update(|state| state.before = None)?;
+        (self.before, self.bake) = (None, None);
+        Ok(())
+    }
+
+    /// Returns to the last good manifest, until a newer one is accepted.
+    pub(crate) fn roll_back(&mut self, why: RollbackReason, at: Timestamp) -> Result<(), B::SaveError> {
+        let Some((before, next)) = self.baking() else { return Ok(()) };
+        let log = why.component().map(|name| self.crashes.log(name)).unwrap_or_default();
+        let fell_back =
+            FellBack { generation: next.generation, components: changed(&before, &next), why, log, at };
+        self.update(|state| state.fell_back = Some(fell_back))?;
+        self.bake = None;
+        self.attempts.clear();
+        Ok(())
+    }
+
+    fn verify(&self, envelope: &B::Envelope) -> Result<Arc<Manifest>, Rejection<B>> {
+        let manifest = self.backend.verify(envelope).map_err(Rejection::Unverified)?;
+        if manifest.node != *self.backend.node() {
+            return Err(Rejection::OtherNode(manifest.node.clone()));
+        }
+        Ok(manifest)
+    }
+
+    /// Saves a manifest together with the earlier ones that a rollback or a batch rollback would return to.
+    fn store(&mut self, envelope: B::Envelope, manifest: Arc<Manifest>) -> Result<(), B::SaveError> {
+        let manifest = recalled(manifest, self.former.as_deref());
+        let before = self.last_good(&manifest);
+        let (kept, way) = (self.state.former.clone().zip(self.former.clone()), self.way_back());
+        let kept = kept.filter(|(_, former)| keeps_former(former, way.as_ref(), &manifest));
+        let former =
+            kept.or_else(|| before.clone().filter(|(_, before)| way_back(before, &manifest).is_some()));
+        let ((stored_before, before), (stored_former, former)) = (before.unzip(), former.unzip());
+        self.update(|state| {
+            (state.manifest, state.fell_back) = (Some(envelope), None);
+            (state.before, state.former) = (stored_before, stored_former);
+        })?;
+        (self.accepted, self.before, self.former) = (Some(manifest), before, former);
+        Ok(())
+    }
+
+    /// The manifest to roll back to if `next` fails; `None` if `next` is not baked.
+    fn last_good(&self, next: &Manifest) -> Option<Stored<B>> {
+        let before = self.state.before.as_ref().zip(self.before.as_ref());
+        // A healthy manifest counts even if it is still baking, because reverting it is a change too.
+        let accepted =
+            self.accepted.as_ref().filter(|held| self.state.fell_back.is_none() && self.was_healthy(held));
+        let accepted = accepted.and_then(|held| {
+            let stored = if held.recall.is_empty() { &self.state.manifest } else { &self.state.former };
+            Some((stored.as_ref()?, held))
+        });
+        let (stored, known) = before.into_iter().chain(accepted).find(|(_, known)| is_tried(known, next))?;
+        Some((stored.clone(), Arc::clone(known)))
+    }
+
+    /// Whether every component of `manifest` has been healthy with its configuration in that manifest.
+    fn was_healthy(&self, manifest: &Manifest) -> bool {
+        manifest.components.iter().all(|component| {
+            let state = self.state.components.get(&component.name);
+            state.is_some_and(|state| state.settled.as_ref() == Some(&component.process_digest()))
+        })
+    }
+}

@@ -1,0 +1,83 @@
+//! Writes the result of a round into the node's status.
+
+use castrum_model::names::{ComponentName, Digest, Timestamp};
+use castrum_model::preflight::Report;
+use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, UNIT_CHECK, Verdict};
+
+use super::{Backend, NodeMachine, Round};
+use crate::decide::{Progress, holds};
+use crate::facts::{UnitSnapshot, UnitState};
+
+impl<B: Backend> NodeMachine<B> {
+    /// Returns a deadline while a restarted agent must keep the previous status. Otherwise healthy components would appear
+    /// unhealthy until their checks have run again. `pending` says whether a check or a task count has no result yet.
+    pub fn warming_up(&mut self, round: &Round, pending: bool, now: Timestamp) -> Option<Timestamp> {
+        let unknown = round.facts.components.values().any(|held| held.unit.state == UnitState::Unknown);
+        self.warm_up_until = self.warm_up_until.filter(|until| now < *until && (unknown || pending));
+        self.warm_up_until
+    }
+
+    /// Writes the round into `status`, after its actions have begun. `now` is the wall clock.
+    pub fn write_status(&self, round: &Round, status: &mut NodeStatus, now: Timestamp) {
+        let Round { manifest, facts, decision, .. } = round;
+        let components = decision.phases.iter().map(|(name, progress)| {
+            let unchanged = status.components.get(name).filter(|previous| previous.phase == progress.phase);
+            let since = unchanged.map_or(now, |previous| previous.since);
+            (name.clone(), self.component_status(round, name, progress, since, now))
+        });
+        status.components = components.collect();
+        status.generation = self.generation();
+        status.content = Some(manifest.content.clone());
+        status.fell_back.clone_from(&self.state.fell_back);
+        status.way_back = self.way_back();
+        status.blobs.clone_from(&facts.blobs);
+        status.preflight =
+            facts.preflight.clone().map(|report| Report { holds: holds(manifest, facts), ..report });
+        status.availability.clone_from(&decision.availability);
+    }
+
+    fn component_status(
+        &self,
+        round: &Round,
+        name: &ComponentName,
+        progress: &Progress,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> ComponentStatus {
+        let component = round.manifest.components.iter().find(|c| c.name == *name);
+        let (state, unit) = (self.state.components.get(name), round.units.get(name));
+        let checked = component.is_some_and(|component| self.runs_checks(round, component));
+        let held = round.facts.components.get(name).filter(|_| checked);
+        let mut checks = held.map(|held| held.checks.clone()).unwrap_or_default();
+        if let (Some(unit), Some(_)) = (unit, state)
+            && component.map_or(unit.invocation.is_some(), |component| component.unit.is_some())
+        {
+            checks.insert(UNIT_CHECK.to_owned(), unit_check(unit, now));
+        }
+        let last_applied =
+            || state.and_then(|state| state.applied.clone()).unwrap_or_else(|| Digest::of(b""));
+        ComponentStatus {
+            applied: component.map_or_else(last_applied, |component| component.digest.clone()),
+            phase: progress.phase,
+            since,
+            note: progress.note.clone(),
+            checks,
+            restarts: unit.map_or(0, |unit| unit.restarts),
+            crash_loop: self.crashes.is_looping(name),
+            log: self.crashes.log(name),
+            restored: state.and_then(|state| state.restored.as_ref()).map(|restored| restored.id.clone()),
+            seated: state.and_then(|state| state.seated),
+            founding: state.filter(|state| state.member).map_or(0, |state| state.founding),
+        }
+    }
+}
+
+/// The check that every component with a unit has: the unit is active.
+fn unit_check(unit: &UnitSnapshot, now: Timestamp) -> CheckResult {
+    let verdict = match unit.state {
+        UnitState::Active => Verdict::Ok,
+        UnitState::Inactive | UnitState::Failed => Verdict::Critical,
+        UnitState::Activating | UnitState::Deactivating | UnitState::Unknown => Verdict::Unknown,
+    };
+    CheckResult { verdict, since: unit.since, at: now, seen: unit.words.clone(), leads: false }
+}

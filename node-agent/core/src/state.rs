@@ -1,0 +1,161 @@
+//! The state that survives a restart of the agent or of the machine.
+//!
+//! It holds the accepted manifest and the configuration that each process was started with, so a restarted agent restarts no
+//! process. Unknown fields are ignored, so that an older agent can read the state after a failed agent update.
+
+use std::collections::BTreeMap;
+
+use castrum_model::availability::Asked;
+use castrum_model::names::{ComponentName, Digest};
+use castrum_model::preflight::Report;
+use castrum_model::status::FellBack;
+use serde::{Deserialize, Serialize};
+
+use crate::facts::{Restored, UnitSnapshot, UnitState};
+
+/// The version of the serialized [`NodeState`].
+pub const STATE_FORMAT: u32 = 1;
+
+/// The persistent state of a node. `E` is the [`Envelope`](crate::Envelope) in which manifests are stored.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct NodeState<E> {
+    /// [`STATE_FORMAT`].
+    pub format_version: u32,
+    /// The accepted manifest.
+    pub manifest: Option<E>,
+    /// The last good manifest. It is kept while the accepted one bakes, and after that one was rolled back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<E>,
+    /// The rollback of the accepted manifest, if there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fell_back: Option<FellBack>,
+    /// The last good manifest before a change that came in a batch. It is kept for a batch rollback.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub former: Option<E>,
+    /// The digest of the unit files that systemd last loaded.
+    pub units_loaded: Option<Digest>,
+    /// The last preflight report.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preflight: Option<Report>,
+    /// The installed components.
+    pub components: BTreeMap<ComponentName, ComponentState>,
+}
+
+impl<E> Default for NodeState<E> {
+    fn default() -> Self {
+        Self {
+            format_version: STATE_FORMAT,
+            manifest: None,
+            before: None,
+            fell_back: None,
+            former: None,
+            units_loaded: None,
+            preflight: None,
+            components: BTreeMap::new(),
+        }
+    }
+}
+
+/// The persistent state of one installed component.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComponentState {
+    /// Its wave in the boot order.
+    pub wave: u32,
+    /// The digest of the component as it was last activated.
+    pub applied: Option<Digest>,
+    /// The process digest that its unit was started or last reloaded with.
+    pub started: Option<Digest>,
+    /// The digest of the inputs that only a restart changes. It is set once the process is healthy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fixed: Option<Digest>,
+    /// A start whose outcome is not known yet.
+    pub intent: Option<StartIntent>,
+    /// Whether the node is a member of the component's cluster.
+    pub member: bool,
+    /// The epoch of that membership.
+    #[serde(default)]
+    pub founding: u64,
+    /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member already.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub joining: Option<u64>,
+    /// The last request to cordon, drain or uncordon the node.
+    #[serde(default)]
+    pub asked: Asked,
+    /// The process digest with which it was last healthy.
+    pub settled: Option<Digest>,
+    /// The last restore of its data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored: Option<Restored>,
+    /// The serial number of the last member change that this node made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seated: Option<u64>,
+}
+
+/// A start, recorded before systemd is asked for it. If the agent dies, its successor tells from the unit's invocation ID whether
+/// the start happened.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartIntent {
+    /// The process digest to start with.
+    pub process: Digest,
+    /// The invocation ID that the unit had before.
+    pub before: Option<String>,
+}
+
+impl ComponentState {
+    /// Tells from the unit's current state whether the intended start happened.
+    pub(crate) fn resolve_intent(&mut self, unit: &UnitSnapshot) {
+        // While the old process is exiting, the start may still follow.
+        if unit.state == UnitState::Deactivating {
+            return;
+        }
+        let Some(intent) = self.intent.take() else { return };
+        if unit.invocation.is_some() && unit.invocation != intent.before {
+            self.record_start(intent.process);
+        }
+    }
+
+    pub(crate) fn record_start(&mut self, process: Digest) {
+        (self.started, self.fixed, self.intent) = (Some(process), None, None);
+    }
+
+    /// The node joined the epoch that the action began with, even if the manifest has changed since. Availability requests were
+    /// about the previous member, and no longer apply.
+    pub(crate) fn record_join(&mut self) {
+        let founding = self.joining.take().unwrap_or(self.founding);
+        (self.member, self.founding, self.asked) = (true, founding, Asked::Nothing);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_intended_start_is_told_by_the_invocation() {
+        let process = Digest::of(b"new");
+        let unit = |state, invocation: Option<&str>| UnitSnapshot {
+            state,
+            invocation: invocation.map(str::to_owned),
+            ..UnitSnapshot::default()
+        };
+        let started = |before: Option<&str>, now: &UnitSnapshot| {
+            let intent = StartIntent { process: process.clone(), before: before.map(str::to_owned) };
+            let mut entry = ComponentState { intent: Some(intent), ..ComponentState::default() };
+            entry.resolve_intent(now);
+            (entry.started.is_some(), entry.intent.is_some())
+        };
+        assert_eq!(started(None, &unit(UnitState::Inactive, None)), (false, false), "never asked for");
+        assert_eq!(started(None, &unit(UnitState::Active, Some("a"))), (true, false));
+        assert_eq!(
+            started(Some("a"), &unit(UnitState::Active, Some("a"))),
+            (false, false),
+            "not restarted yet"
+        );
+        assert_eq!(started(Some("a"), &unit(UnitState::Activating, Some("b"))), (true, false));
+        assert_eq!(
+            started(Some("a"), &unit(UnitState::Deactivating, Some("a"))),
+            (false, true),
+            "still to come"
+        );
+    }
+}

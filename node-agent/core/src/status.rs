@@ -1,0 +1,89 @@
+//! Creates a node's status, carries it over a restart of the agent, and decides which changes are worth reporting.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::names::{ClusterId, NodeName, Timestamp};
+use castrum_model::status::NodeStatus;
+
+/// The status of an agent that started at `now` (wall clock) and has observed nothing yet.
+pub fn initial_status(
+    cluster: ClusterId,
+    node: NodeName,
+    incarnation: String,
+    boot_id: String,
+    now: Timestamp,
+) -> NodeStatus {
+    NodeStatus {
+        format_version: 1,
+        cluster,
+        node,
+        incarnation,
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        agent: None,
+        given_up: None,
+        boot_id,
+        sequence: 0,
+        started_at: now,
+        at: now,
+        generation: 0,
+        content: None,
+        components: BTreeMap::new(),
+        blobs: BTreeSet::new(),
+        certificates: BTreeMap::new(),
+        preflight: None,
+        credentials: None,
+        fell_back: None,
+        way_back: None,
+        availability: None,
+        problem: None,
+        problem_since: None,
+    }
+}
+
+/// The first status of a new agent process. It repeats what the previous process `last` reported, unless the machine has
+/// rebooted since.
+pub fn resume_status(initial: NodeStatus, last: Option<NodeStatus>) -> NodeStatus {
+    let same_boot = |last: &NodeStatus| {
+        (&last.boot_id, &last.cluster, &last.node, &last.incarnation)
+            == (&initial.boot_id, &initial.cluster, &initial.node, &initial.incarnation)
+    };
+    match last.filter(same_boot) {
+        Some(last) => NodeStatus {
+            generation: last.generation,
+            content: last.content,
+            fell_back: last.fell_back,
+            way_back: last.way_back,
+            components: last.components,
+            preflight: last.preflight,
+            availability: last.availability,
+            ..initial
+        },
+        None => initial,
+    }
+}
+
+/// Applies `change`, and sets the problem, the time and the sequence number. Returns whether the status should be reported
+/// now, instead of with the next heartbeat.
+pub fn update_status(
+    status: &mut NodeStatus,
+    problem: Option<String>,
+    now: Timestamp,
+    change: impl FnOnce(&mut NodeStatus),
+) -> bool {
+    let mut before = status.clone();
+    // The first status of a process is always reported, because the installer may be waiting for it.
+    let is_first = before.sequence == 0;
+    change(status);
+    status.problem_since = problem.as_ref().map(|_| before.problem_since.unwrap_or(now));
+    status.problem = problem;
+    (status.at, status.sequence) = (now, status.sequence + 1);
+
+    // Leave out of the comparison the fields that change even if nothing happens.
+    (before.at, before.sequence) = (status.at, status.sequence);
+    for (old, new) in before.components.values_mut().zip(status.components.values()) {
+        for (old, new) in old.checks.values_mut().zip(new.checks.values()) {
+            old.at = new.at;
+        }
+    }
+    is_first || before != *status
+}

@@ -1,0 +1,299 @@
+//! Tests of [`NodeMachine`] with an in-memory disk: rollback targets, failed saves and restarts of the agent.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::io;
+use std::rc::Rc;
+
+use castrum_model::manifest::{Batch, ProbationTerms};
+use castrum_model::names::NodeName;
+use castrum_model::status::RollbackReason;
+
+use super::*;
+
+#[derive(Debug, Clone)]
+struct Disk {
+    node: NodeName,
+    full: Rc<Cell<bool>>,
+    saved: NodeState<Arc<Manifest>>,
+}
+
+impl Backend for Disk {
+    type Envelope = Arc<Manifest>;
+    type VerifyError = Infallible;
+    type SaveError = io::Error;
+
+    fn node(&self) -> &NodeName {
+        &self.node
+    }
+
+    fn incarnation(&self) -> String {
+        "1".to_owned()
+    }
+
+    fn is_trusted(&self, _: &Arc<Manifest>) -> bool {
+        true
+    }
+
+    fn verify(&self, envelope: &Arc<Manifest>) -> Result<Arc<Manifest>, Infallible> {
+        Ok(Arc::clone(envelope))
+    }
+
+    fn save(&mut self, state: &NodeState<Arc<Manifest>>) -> io::Result<()> {
+        if self.full.get() {
+            return Err(io::Error::other("the disk is full"));
+        }
+        self.saved = state.clone();
+        Ok(())
+    }
+}
+
+type Machine = NodeMachine<Disk>;
+
+const BOTH_CLOCKS: Now = Now { monotonic: NOW, wall: NOW };
+
+fn new_machine() -> Machine {
+    let disk = Disk { node: "agents-1".parse().unwrap(), full: Rc::default(), saved: NodeState::default() };
+    NodeMachine::new(disk, NodeState::default())
+}
+
+/// The machine of a new agent process, which knows only what was saved.
+fn restarted(machine: &Machine) -> Machine {
+    NodeMachine::new(machine.backend().clone(), machine.backend().saved.clone())
+}
+
+/// A manifest whose only component reads `version`.
+fn with(generation: u64, version: u32) -> Arc<Manifest> {
+    with_more(generation, version, |_| {})
+}
+
+fn with_more(generation: u64, version: u32, more: impl FnOnce(&mut Manifest)) -> Arc<Manifest> {
+    let config = [("version".to_owned(), version.to_string())].into();
+    let etcd = ComponentManifest { config, ..component("etcd", 1, &[], 1) }.sealed();
+    let probation = Some(ProbationTerms { settle: 9, steady: 1, drain: 0, ..ProbationTerms::default() });
+    let mut manifest = Manifest { probation, ..manifest(Role::Agent, generation, vec![etcd]) };
+    more(&mut manifest);
+    Arc::new(manifest.sealed())
+}
+
+fn in_batch(manifest: &mut Manifest) {
+    manifest.probation.as_mut().unwrap().batch = Some(Batch { name: "it".to_owned(), beside: [].into() });
+}
+
+/// The version that the node converges to.
+fn version(machine: &Machine) -> String {
+    machine.manifest().unwrap().components[0].config["version"].clone()
+}
+
+/// Marks the component as healthy with its current configuration.
+fn settle(machine: &mut Machine) {
+    let settled = Some(machine.manifest().unwrap().components[0].process_digest());
+    let mut disk = machine.backend().clone();
+    disk.saved.components.insert(name("etcd"), ComponentState { settled, ..ComponentState::default() });
+    *machine = NodeMachine::new(disk.clone(), disk.saved);
+}
+
+fn timeout() -> RollbackReason {
+    RollbackReason::DrainTimeout { seconds: 1, tasks: None, note: None }
+}
+
+/// Runs a round on a host on which all files are in place and the unit is `unit`.
+fn round(machine: &mut Machine, unit: &UnitSnapshot) -> Round {
+    let manifest = Arc::clone(machine.manifest().unwrap());
+    let mut files = NodeFacts::default();
+    converge(&manifest, &mut files);
+    let observed = ComponentObservation { unit: unit.clone(), ..ComponentObservation::default() };
+    let components = [(name("etcd"), observed)].into();
+    machine.resolve_starts(|_| Some(unit.clone())).unwrap();
+    let observation = Observation { manifest, files, components, reading_logs: false };
+    machine.reconcile(observation, BOTH_CLOCKS).unwrap().expect("no rollback")
+}
+
+/// A machine that has activated its first manifest, and the round that asks to start the unit.
+fn ready_to_start() -> (Machine, Round) {
+    let mut machine = new_machine();
+    machine.accept(with(1, 1), NOW).unwrap();
+    loop {
+        let round =
+            round(&mut machine, &UnitSnapshot { state: UnitState::Inactive, ..UnitSnapshot::default() });
+        let action = &round.decision.actions[0];
+        if action.starts() {
+            return (machine, round);
+        }
+        assert!(machine.begin_action(&round, action).unwrap());
+        assert_eq!(machine.finish_action(action, Ok(None), BOTH_CLOCKS), None);
+    }
+}
+
+fn active() -> UnitSnapshot {
+    UnitSnapshot { state: UnitState::Active, invocation: Some("a".to_owned()), ..UnitSnapshot::default() }
+}
+
+#[test]
+fn a_start_is_saved_before_it_begins_and_is_not_repeated_after_a_crash() {
+    let (mut machine, due) = ready_to_start();
+    let start = &due.decision.actions[0];
+    machine.backend().full.set(true);
+    assert!(machine.begin_action(&due, start).is_err() && machine.is_idle());
+    machine.backend().full.set(false);
+    assert!(machine.begin_action(&due, start).unwrap());
+    assert!(!machine.begin_action(&due, start).unwrap(), "it is running already");
+
+    let mut machine = restarted(&machine);
+    assert_eq!(round(&mut machine, &active()).decision.actions, []);
+}
+
+#[test]
+fn an_action_whose_success_cannot_be_saved_has_failed() {
+    let (mut machine, due) = ready_to_start();
+    let start = &due.decision.actions[0];
+    assert!(machine.begin_action(&due, start).unwrap());
+    machine.backend().full.set(true);
+    assert_eq!(machine.finish_action(start, Ok(None), BOTH_CLOCKS).as_deref(), Some("the disk is full"));
+    assert!(machine.is_idle() && machine.state().components[&name("etcd")].started.is_none());
+}
+
+#[test]
+fn a_restarted_agent_keeps_the_previous_status_until_its_checks_have_run() {
+    let (mut machine, due) = ready_to_start();
+    let (cluster, node) = (due.manifest.cluster.clone(), due.manifest.node.clone());
+    let initial = |boot: &str| initial_status(cluster.clone(), node.clone(), "1".into(), boot.into(), NOW);
+    let mut last = initial("first");
+    assert!(update_status(&mut last, None, NOW, |status| machine.write_status(&due, status, NOW)));
+    let later = NOW.plus(1);
+    assert!(!update_status(&mut last, None, later, |status| machine.write_status(&due, status, later)));
+
+    let deadline = NOW.plus(5_000);
+    for (boot, pending, at, expected) in [
+        ("first", true, NOW, Some(deadline)),
+        ("first", true, deadline, None),
+        ("first", false, NOW, None),
+        ("second", true, NOW, None),
+    ] {
+        machine.start(&resume_status(initial(boot), Some(last.clone())), NOW);
+        assert_eq!(machine.warming_up(&due, pending, at), expected, "{boot} {pending} {at:?}");
+    }
+}
+
+#[test]
+fn a_manifest_that_cannot_be_saved_is_retried() {
+    let mut machine = new_machine();
+    assert!(machine.accept(with(1, 1), Timestamp(0)).unwrap());
+    assert_eq!(machine.retry_unsaved_at(), None);
+
+    machine.backend().full.set(true);
+    let (mut now, mut manifest) = (Timestamp(1_000), with(2, 1));
+    for _ in 0..3 {
+        let accepted = machine.accept(manifest, now);
+        assert!(matches!(accepted, Err(Rejection::Save(_))), "{accepted:?}");
+        assert_eq!((machine.generation(), machine.take_unsaved(now)), (1, None));
+        now = machine.retry_unsaved_at().unwrap();
+        manifest = machine.take_unsaved(now).expect("it is retried");
+    }
+    assert!(machine.accept(with(3, 1), now).is_err());
+    assert!(!machine.accept(with(1, 1), now).unwrap(), "the accepted manifest is not new");
+    machine.backend().full.set(false);
+    manifest = machine.take_unsaved(now.plus(60_000)).expect("the newest is retried");
+    assert!(machine.accept(manifest, now).unwrap());
+    assert_eq!((machine.generation(), machine.retry_unsaved_at()), (3, None));
+}
+
+#[test]
+fn the_last_good_manifest_is_kept_until_the_next_one_has_baked() {
+    let mut machine = new_machine();
+    assert!(machine.accept(with(1, 1), NOW).unwrap());
+    assert!(machine.accept(with(2, 2), NOW).unwrap());
+    assert!(machine.baking().is_none(), "the first was never healthy");
+    settle(&mut machine);
+    assert!(machine.accept(with(3, 2), NOW).unwrap() && machine.baking().is_none(), "nothing differs");
+    assert!(machine.accept(with(4, 4), NOW).unwrap() && machine.baking().is_some());
+    // A second change during the bake time does not replace the last good manifest.
+    assert!(machine.accept(with(5, 5), NOW).unwrap());
+    machine = restarted(&machine);
+    assert_eq!((version(&machine), machine.baking().is_some()), ("5".to_owned(), true));
+    machine.roll_back(timeout(), Timestamp(7)).unwrap();
+    for _ in 0..2 {
+        assert_eq!(
+            (version(&machine), machine.generation(), machine.baking().is_some()),
+            ("2".to_owned(), 5, false)
+        );
+        let rollback = machine.state().fell_back.as_ref().unwrap();
+        assert_eq!((rollback.generation, &rollback.why, rollback.components.len()), (5, &timeout(), 1));
+        assert!(!machine.accept(with(5, 5), NOW).unwrap(), "the same manifest is not new");
+        machine = restarted(&machine);
+    }
+    // The same change in a newer generation bakes again. A return to the last good manifest does not.
+    assert!(machine.accept(with(6, 5), NOW).unwrap());
+    assert_eq!((version(&machine), machine.baking().is_some()), ("5".to_owned(), true));
+    machine.end_bake().unwrap();
+    assert!(restarted(&machine).baking().is_none() && version(&restarted(&machine)) == "5");
+    settle(&mut machine);
+    assert!(machine.accept(with(7, 8), NOW).unwrap() && machine.baking().is_some());
+    assert!(machine.accept(with(8, 5), NOW).unwrap() && machine.baking().is_none());
+    assert!(machine.state().before.is_none() && machine.state().fell_back.is_none());
+}
+
+#[test]
+fn reverting_a_healthy_change_during_its_bake_time_is_baked_too() {
+    let mut machine = new_machine();
+    for (generation, version) in [(1, 1), (2, 2), (3, 1)] {
+        assert!(machine.accept(with(generation, version), NOW).unwrap());
+        settle(&mut machine);
+    }
+    let (before, _) = machine.baking().expect("otherwise the node would not be drained for it");
+    assert_eq!(before.generation, 2);
+}
+
+#[test]
+fn a_batch_rollback_returns_to_the_manifest_before_the_batch_until_another_change_arrives() {
+    let run = |machine: &mut Machine, manifest| {
+        *machine = restarted(machine);
+        assert!(machine.accept(manifest, NOW).unwrap());
+        let (runs, bakes) = (version(machine), machine.baking().is_some());
+        assert_eq!(version(&restarted(machine)), runs);
+        settle(machine);
+        machine.end_bake().unwrap();
+        (runs, bakes)
+    };
+    let mut machine = new_machine();
+    run(&mut machine, with(0, 1));
+    run(&mut machine, with_more(1, 2, in_batch));
+    run(&mut machine, with_more(2, 2, in_batch));
+    let before = restarted(&machine).way_back().expect("it is still reported after the bake time").before;
+    let recall = |generation| with_more(generation, 2, |manifest| manifest.recall = before.clone());
+    assert_eq!(run(&mut machine, recall(3)), ("1".to_owned(), true));
+    machine = restarted(&machine);
+    assert_eq!((machine.generation(), machine.way_back()), (3, None));
+    machine.replace_signature(recall(3)).unwrap();
+    assert_eq!(version(&machine), "1");
+    // If the next change fails, the node returns to the result of the batch rollback.
+    assert!(machine.accept(with(4, 4), NOW).unwrap());
+    machine.roll_back(timeout(), Timestamp(7)).unwrap();
+    assert_eq!(version(&restarted(&machine)), "1");
+    assert_eq!(run(&mut machine, recall(5)).0, "2", "the manifest before the batch was dropped");
+}
+
+#[test]
+fn a_batch_that_adds_a_component_or_changes_keys_cannot_be_rolled_back() {
+    let has_way_back = |more: fn(&mut Manifest)| {
+        let mut machine = new_machine();
+        machine.accept(with(1, 1), NOW).unwrap();
+        settle(&mut machine);
+        let next = with_more(2, 2, |manifest| {
+            in_batch(manifest);
+            more(manifest);
+        });
+        machine.accept(next, NOW).unwrap();
+        machine.way_back().is_some()
+    };
+    assert!(has_way_back(|_| {}));
+    assert!(!has_way_back(|manifest| {
+        let other = ComponentManifest { name: name("other"), ..(*manifest.components[0]).clone() };
+        manifest.components.push(Arc::new(other.sealed()));
+    }));
+    assert!(!has_way_back(|manifest| {
+        let keys =
+            serde_json::json!({"authorities": ["CA"], "verify_keys": ["key"], "digest": Digest::of(b"")});
+        manifest.credentials = Some(serde_json::from_value(keys).unwrap());
+    }));
+}

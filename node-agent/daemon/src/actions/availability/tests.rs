@@ -1,0 +1,156 @@
+//! Tests availability changes against a fake component whose members are modified concurrently.
+
+use std::sync::{Arc, Mutex};
+
+use castrum_model::availability::{LeaveCalls, Members, SetAvailability, Sight};
+use castrum_model::call::Target;
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+
+use super::*;
+
+/// What the component knows: a member, how often it changes behind the back of whoever changes it, and what was asked.
+#[derive(Debug, Default)]
+pub(in crate::actions) struct Pool {
+    pub(in crate::actions) members: Vec<(&'static str, u64, Value)>,
+    restless: u32,
+    /// Those that are not there any more.
+    pub(in crate::actions) down: Vec<&'static str>,
+    /// The states of tasks, all on every member; each time they are asked for, one more has ended.
+    pub(in crate::actions) tasks: Vec<&'static str>,
+    pub(in crate::actions) asked: Vec<String>,
+}
+
+impl Pool {
+    fn answer(&mut self, line: &str, body: &str) -> (u16, Value) {
+        self.asked.push(line.to_owned());
+        if let Some(id) = line.strip_prefix("DELETE /members/") {
+            self.members.retain(|(known, ..)| *known != id);
+            return (200, Value::Null);
+        }
+        if line.starts_with("GET /tasks/") {
+            let tasks = self.tasks.iter().map(|state| json!({ "Is": state })).collect();
+            if let Some(running) = self.tasks.iter_mut().find(|state| **state != "ended") {
+                *running = "ended";
+            }
+            return (200, tasks);
+        }
+        if line == "GET /self" {
+            return (200, json!({ "Me": "new" }));
+        }
+        let Some(path) = line.strip_prefix("POST /members/") else {
+            let member = |(id, version, spec): &(&str, u64, Value)| {
+                let state = if self.down.contains(id) { "down" } else { "ready" };
+                json!({ "ID": id, "At": { "Version": version }, "Spec": spec, "State": state })
+            };
+            return (200, self.members.iter().map(member).collect());
+        };
+        let (id, version) = path.split_once('/').unwrap();
+        let member = self.members.iter_mut().find(|(known, ..)| *known == id).unwrap();
+        if self.restless > 0 {
+            (self.restless, member.1) = (self.restless - 1, member.1 + 1);
+        }
+        if member.1.to_string() != version {
+            return (409, json!("out of sequence"));
+        }
+        (member.1, member.2) = (member.1 + 1, serde_json::from_str(body).unwrap());
+        (200, Value::Null)
+    }
+}
+
+/// Serves the pool, one request a connection.
+pub(in crate::actions) async fn serve(pool: Arc<Mutex<Pool>>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut text = vec![0; 4096];
+            let read = stream.read(&mut text).await.unwrap();
+            let text = String::from_utf8_lossy(&text[..read]).into_owned();
+            let line = text.split(" HTTP").next().unwrap().to_owned();
+            let body = text.split("\r\n\r\n").nth(1).unwrap_or_default();
+            let (status, answer) = pool.lock().unwrap().answer(&line, body);
+            let answer = answer.to_string();
+            let head = format!(
+                "HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
+                answer.len()
+            );
+            let _ = stream.write_all((head + &answer).as_bytes()).await;
+        }
+    });
+    format!("http://{address}")
+}
+
+pub(in crate::actions) fn calls(host: &str) -> AvailabilityCalls {
+    let call = |method: &str, path: &str| Call {
+        target: Target { socket: None, url: format!("{host}{path}") },
+        method: method.to_owned(),
+        body: None,
+        accept: std::collections::BTreeSet::new(),
+    };
+    let [active, cordoned, drained] = ["on", "held", "off"].map(str::to_owned);
+    AvailabilityCalls {
+        members: Members {
+            call: call("GET", "/list?of=${node}"),
+            id: "/ID".to_owned(),
+            version: "/At/Version".to_owned(),
+            spec: "/Spec".to_owned(),
+        },
+        set: SetAvailability {
+            call: call("POST", "/members/${id}/${version}"),
+            key: "work".to_owned(),
+            active,
+            cordoned,
+            drained,
+        },
+        workload: call("GET", "/work"),
+        leave: LeaveCalls {
+            alive: Sight { pointer: "/State".to_owned(), equals: json!("ready") },
+            tasks: call("GET", "/tasks/${id}"),
+            state: "/Is".to_owned(),
+            ended: ["ended".to_owned()].into(),
+            forget: call("DELETE", "/members/${id}"),
+            own: call("GET", "/self"),
+            own_id: "/Me".to_owned(),
+        },
+    }
+}
+
+pub(in crate::actions) fn pool(members: &[(&'static str, &str)], restless: u32) -> Arc<Mutex<Pool>> {
+    let member = |(id, work): &(&'static str, &str)| (*id, 7, json!({ "work": work, "role": "worker" }));
+    let members = members.iter().map(member).collect();
+    Arc::new(Mutex::new(Pool { members, restless, ..Pool::default() }))
+}
+
+async fn set_in(pool: &Arc<Mutex<Pool>>, want: Availability) -> Result<(), SetError> {
+    let host = serve(Arc::clone(pool)).await;
+    set(None, &calls(&host), &"agents-1".parse().unwrap(), want).await
+}
+
+#[tokio::test]
+async fn one_value_of_every_member_of_the_name_is_changed_and_all_else_sent_back() {
+    let pool = pool(&[("new", "on"), ("old", "off")], 0);
+    set_in(&pool, Availability::Drained).await.unwrap();
+    let pool = pool.lock().unwrap();
+    let off = json!({ "work": "off", "role": "worker" });
+    assert_eq!(pool.members, [("new", 8, off.clone()), ("old", 7, off)]);
+    assert_eq!(pool.asked, ["GET /list?of=agents-1", "POST /members/new/7"], "what is so already is let be");
+}
+
+#[tokio::test]
+async fn a_member_that_changes_meanwhile_is_read_again_and_not_for_ever() {
+    let restless = pool(&[("new", "on")], 2);
+    set_in(&restless, Availability::Cordoned).await.unwrap();
+    assert_eq!(restless.lock().unwrap().members[0].2["work"], "held");
+    let never = pool(&[("new", "on")], 99);
+    let error = set_in(&never, Availability::Cordoned).await.unwrap_err();
+    assert!(matches!(error, SetError::Call(CallError::Refused { status: 409, .. })), "{error}");
+    assert_eq!(never.lock().unwrap().asked.len(), 6);
+}
+
+#[tokio::test]
+async fn nobody_of_the_name_is_an_error() {
+    let error = set_in(&pool(&[], 0), Availability::Active).await.unwrap_err();
+    assert_eq!(error.to_string(), "there is no member `agents-1`");
+}

@@ -1,0 +1,59 @@
+//! Error responses. Clients expect a [`WireError`] as the body of every response other than 2xx.
+
+use axum::Json;
+use axum::body::to_bytes;
+use axum::http::StatusCode;
+use axum::http::header::{HeaderValue, RETRY_AFTER};
+use axum::response::{IntoResponse, Response};
+use castrum_model::wire::WireError;
+
+use crate::error::chain;
+
+pub(super) type Result<T> = std::result::Result<T, Refused>;
+
+/// The status code and the message of a failed request.
+#[derive(Debug)]
+pub(super) struct Refused(StatusCode, String);
+
+impl Refused {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self(status, message.into())
+    }
+
+    pub(super) fn not_found(message: &str) -> Self {
+        Self::new(StatusCode::NOT_FOUND, message)
+    }
+
+    /// A temporary failure; the client should retry.
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// A failure of this agent, which is also logged.
+    pub(super) fn internal(error: &dyn std::error::Error) -> Self {
+        tracing::error!(error = chain(error), "cannot answer");
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, chain(error))
+    }
+}
+
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        (self.0, self.1).into_response()
+    }
+}
+
+/// Converts a plain-text error response, from a handler or from an axum extractor, to the wire format.
+pub(super) async fn to_wire(response: Response) -> Response {
+    let status = response.status();
+    if status.is_success() {
+        return response;
+    }
+    let text = to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
+    let error = String::from_utf8_lossy(&text).into_owned();
+    tracing::debug!(status = status.as_u16(), error, "refused");
+    let mut response = (status, Json(WireError { error })).into_response();
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    response
+}

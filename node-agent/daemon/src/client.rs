@@ -1,0 +1,130 @@
+//! HTTPS client for the API of other agents. The server must present the certificate of the node that is called.
+
+mod masters;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use castrum_model::manifest::Peer;
+use castrum_model::trust::node_dns;
+use castrum_model::wire::WireError;
+use hyper::Method;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::http::{Answer, Endpoint, HttpError, Link, within};
+
+pub(crate) use masters::Masters;
+
+/// The default limit for a response body, in bytes.
+const RESPONSE_LIMIT: usize = 64 * 1024;
+
+/// The TLS configuration and the port for calls to other agents.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) tls: Arc<ClientConfig>,
+    pub(crate) port: u16,
+}
+
+impl Client {
+    /// The address and TLS server name of the agent on `peer`.
+    pub(crate) fn endpoint(&self, peer: &Peer) -> Result<Endpoint, HttpError> {
+        let name = node_dns(&peer.name);
+        let server = ServerName::try_from(name.clone());
+        let server = server.map_err(|_| HttpError::Url { url: name, reason: "it is no TLS name" })?;
+        Ok(Endpoint::of_agent(&self.tls, SocketAddr::new(peer.address, self.port), server))
+    }
+
+    /// Makes one call on a new connection. A status other than 2xx is an error.
+    pub(crate) async fn call(&self, peer: &Peer, call: Call<'_>) -> Result<Answer, HttpError> {
+        let answer = Connection::default().call(self, peer, call).await?;
+        check_status(self.endpoint(peer)?.name(), &answer)?;
+        Ok(answer)
+    }
+
+    /// Like [`Self::call`], and parses the response as JSON.
+    pub(crate) async fn json<T: DeserializeOwned>(
+        &self,
+        peer: &Peer,
+        call: Call<'_>,
+    ) -> Result<T, HttpError> {
+        let answer = Connection::default().call(self, peer, call).await?;
+        parse_json(self.endpoint(peer)?.name(), &answer)
+    }
+}
+
+/// Parses the body of a 2xx response. `to` names the server in errors.
+pub(crate) fn parse_json<T: DeserializeOwned>(to: &str, answer: &Answer) -> Result<T, HttpError> {
+    check_status(to, answer)?;
+    serde_json::from_slice(&answer.body).map_err(|source| HttpError::Answer { to: to.to_owned(), source })
+}
+
+/// Turns a response other than 2xx into an error with the server's message.
+pub(crate) fn check_status(to: &str, answer: &Answer) -> Result<(), HttpError> {
+    if (200..300).contains(&answer.status) {
+        return Ok(());
+    }
+    let message = serde_json::from_slice(&answer.body).map(|body: WireError| body.error);
+    let error = message.unwrap_or_else(|_| "(nothing else)".to_owned());
+    Err(HttpError::Status { to: to.to_owned(), status: answer.status, error })
+}
+
+/// A request and the limits for its response.
+#[derive(Debug)]
+pub(crate) struct Call<'a> {
+    method: Method,
+    path: &'a str,
+    body: Option<Bytes>,
+    timeout: Duration,
+    limit: usize,
+}
+
+impl<'a> Call<'a> {
+    pub(crate) fn get(path: &'a str, timeout: Duration) -> Self {
+        Self { method: Method::GET, path, body: None, timeout, limit: RESPONSE_LIMIT }
+    }
+
+    pub(crate) fn with_body(method: Method, path: &'a str, body: &impl Serialize, timeout: Duration) -> Self {
+        let body = serde_json::to_vec(body).expect("request bodies are plain data");
+        Self { method, body: Some(body.into()), ..Self::get(path, timeout) }
+    }
+
+    /// Accepts a response body of up to `limit` bytes.
+    pub(crate) fn limit(self, limit: usize) -> Self {
+        Self { limit, ..self }
+    }
+}
+
+/// A connection that is opened on first use, and reused while the calls go to the same peer.
+#[derive(Debug, Default)]
+pub(crate) struct Connection {
+    open: Option<(Peer, Link)>,
+}
+
+impl Connection {
+    /// Calls `peer` and returns the response, whatever its status.
+    pub(crate) async fn call(
+        &mut self,
+        client: &Client,
+        peer: &Peer,
+        call: Call<'_>,
+    ) -> Result<Answer, HttpError> {
+        let endpoint = client.endpoint(peer)?;
+        // Taken out, so that a failed or cancelled call leaves no half-used connection behind.
+        let open = self.open.take().filter(|(to, link)| to == peer && link.is_open());
+        within(call.timeout, endpoint.name(), async {
+            let mut link = match open {
+                Some((_, link)) => link,
+                None => Link::open(&endpoint).await?,
+            };
+            let answer = link.ask(call.method, call.path, call.body, call.limit).await?;
+            self.open = Some((peer.clone(), link));
+            Ok(answer)
+        })
+        .await
+    }
+}

@@ -1,0 +1,80 @@
+//! Reads the last journal lines of units that crashed.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::process::Command;
+
+const LOG_LINES: usize = 10;
+const LOG_LINE_BYTES: usize = 400;
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The last distinct lines of a unit's journal, or one line that says why they cannot be read.
+pub(super) async fn read_journal(unit: &str) -> Vec<String> {
+    let mut command = Command::new("journalctl");
+    command.args(["--unit", unit, "--boot", "--lines=400", "--all", "--output=json"]);
+    command.arg("--output-fields=MESSAGE,PRIORITY,_PID").stdin(Stdio::null()).kill_on_drop(true);
+    match tokio::time::timeout(JOURNAL_TIMEOUT, command.output()).await {
+        Ok(Ok(output)) => last_lines(&String::from_utf8_lossy(&output.stdout)),
+        Ok(Err(error)) => vec![format!("cannot run `journalctl`: {error}")],
+        Err(_) => vec!["`journalctl` timed out".to_owned()],
+    }
+}
+
+/// The last distinct messages in the output of `journalctl --output=json`, oldest first.
+fn last_lines(journal: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for line in journal.lines().rev().filter_map(message) {
+        if lines.len() < LOG_LINES && !lines.contains(&line) {
+            lines.push(line);
+        }
+    }
+    lines.reverse();
+    lines
+}
+
+/// The message of a journal entry, shortened and without control characters.
+fn message(entry: &str) -> Option<String> {
+    let entry: Value = serde_json::from_str(entry).ok()?;
+    // systemd's "Started" and "Scheduled restart" lines (priority 6, info) would crowd out the cause.
+    if entry["_PID"] == "1" && entry["PRIORITY"] == "6" {
+        return None;
+    }
+    let text = match &entry["MESSAGE"] {
+        Value::String(text) => text.clone(),
+        // A message that is not printable UTF-8 is an array of bytes.
+        bytes => {
+            String::from_utf8_lossy(&serde_json::from_value::<Vec<u8>>(bytes.clone()).ok()?).into_owned()
+        }
+    };
+    // So would indented lines: the usage text or the stack trace that follows an error.
+    if text.starts_with("  ") || text.starts_with('\t') {
+        return None;
+    }
+    let mut text = text.replace(['\t', '\n'], " ").replace(char::is_control, "");
+    text.truncate(text.floor_char_boundary(LOG_LINE_BYTES));
+    Some(text).filter(|text| !text.trim().is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_log_is_bounded_and_has_no_control_characters_repeats_or_routine_lines() {
+        let entry = |pid: &str, message: Value| json!({ "_PID": pid, "PRIORITY": "6", "MESSAGE": message });
+        let mut entries: Vec<Value> = (0..30).map(|line| entry("7", json!(format!("line {line}")))).collect();
+        entries.push(entry("7", json!("é".repeat(1000))));
+        for _ in 0..2 {
+            entries.push(entry("1", json!("Started.")));
+            entries.push(entry("7", json!("  --help  Show this usage text.")));
+            entries.push(entry("7", json!(b"bad\x1b\x07\r\tflag")));
+        }
+        let lines = last_lines(&entries.iter().map(Value::to_string).collect::<Vec<_>>().join("\n"));
+        assert_eq!(lines.len(), LOG_LINES);
+        assert_eq!(lines[7..], ["line 29", &"é".repeat(LOG_LINE_BYTES / 2), "bad flag"]);
+    }
+}

@@ -1,0 +1,127 @@
+//! Publishes the node's status to the API, and to `/run/castrum/status.json` for operators and for the next agent process.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use castrum_agent_core::{NodeMachine, Round, initial_status, resume_status, update_status};
+use castrum_model::names::Digest;
+use castrum_model::status::{GivenUp, NodeStatus};
+use tokio::sync::watch;
+
+use crate::clock::wall_clock;
+use crate::error::chain;
+use crate::host::files::{FileError, make_dir, write_unsynced};
+use crate::identity::Identity;
+use crate::identity::rotation::equipped;
+use crate::paths::Paths;
+use crate::self_update::trial::Succession;
+use crate::state_file::StateFile;
+
+/// The status before the first round. It repeats what the previous agent process reported during the same boot.
+pub fn first_status(identity: &Identity, paths: &Paths, succession: &Succession) -> NodeStatus {
+    let boot_id = fs::read_to_string(paths.at("/proc/sys/kernel/random/boot_id")).unwrap_or_default();
+    let (cluster, node, incarnation) =
+        (identity.cluster.clone(), identity.node.clone(), identity.incarnation.to_string());
+    let initial = NodeStatus {
+        agent: Some(succession.own().clone()),
+        given_up: succession.given_up().cloned(),
+        certificates: identity.certificates(),
+        credentials: equipped(paths).ok().flatten(),
+        ..initial_status(cluster, node, incarnation, boot_id.trim().to_owned(), wall_clock())
+    };
+    let last = fs::read(paths.status()).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    resume_status(initial, last)
+}
+
+/// Publishes the node's status. The status shows one problem: the first that is set, in the order of the fields.
+#[derive(Debug)]
+pub(super) struct StatusPublisher {
+    paths: Paths,
+    status: watch::Sender<NodeStatus>,
+    /// Why a manifest or its credentials were rejected.
+    manifest_error: Option<String>,
+    /// Why the last round failed.
+    round_error: Option<String>,
+    systemd_disconnected: bool,
+    /// Why the next agent cannot take over.
+    update_error: Option<String>,
+}
+
+impl StatusPublisher {
+    pub(super) fn new(paths: Paths, status: watch::Sender<NodeStatus>) -> Self {
+        Self {
+            paths,
+            status,
+            manifest_error: None,
+            round_error: None,
+            systemd_disconnected: false,
+            update_error: None,
+        }
+    }
+
+    pub(super) fn manifest_failed(&mut self, error: String) {
+        self.manifest_error = Some(error);
+        self.publish(|_| {});
+    }
+
+    pub(super) fn manifest_accepted(&mut self) {
+        self.manifest_error = None;
+    }
+
+    pub(super) fn round_ended(&mut self, error: Option<String>) {
+        if self.round_error != error {
+            self.round_error = error;
+            self.publish(|_| {});
+        }
+    }
+
+    /// Reports the agent that failed on this node, and the error that delays the next one.
+    pub(super) fn self_update(&mut self, given_up: Option<&GivenUp>, error: Option<String>) {
+        if self.update_error != error || self.status.borrow().given_up.as_ref() != given_up {
+            self.update_error = error;
+            self.publish(|status| status.given_up = given_up.cloned());
+        }
+    }
+
+    /// Reports a node that has no manifest yet.
+    pub(super) fn report_blobs(&self, blobs: BTreeSet<Digest>) {
+        self.publish(|status| status.blobs = blobs);
+    }
+
+    pub(super) fn report(
+        &mut self,
+        machine: &NodeMachine<StateFile>,
+        round: &Round,
+        systemd_connected: bool,
+    ) {
+        self.systemd_disconnected = !systemd_connected;
+        self.publish(|status| {
+            for (name, progress) in &round.decision.phases {
+                if let Some(previous) = status.components.get(name).filter(|c| c.phase != progress.phase) {
+                    tracing::info!(component = %name, from = %previous.phase, to = %progress.phase, note = progress.note, "phase");
+                }
+            }
+            machine.write_status(round, status, wall_clock());
+        });
+    }
+
+    fn publish(&self, change: impl FnOnce(&mut NodeStatus)) {
+        let disconnected =
+            self.systemd_disconnected.then(|| "the service manager does not answer".to_owned());
+        let own = self.manifest_error.clone().or_else(|| self.round_error.clone());
+        let problem = own.or(disconnected).or_else(|| self.update_error.clone());
+        let changed =
+            self.status.send_if_modified(|status| update_status(status, problem, wall_clock(), change));
+        if changed && let Err(error) = self.write_file() {
+            tracing::debug!(error = chain(&error), "cannot leave the status for people");
+        }
+    }
+
+    fn write_file(&self) -> Result<(), FileError> {
+        let path = self.paths.status();
+        let text = serde_json::to_vec(&*self.status.borrow()).unwrap_or_default();
+        make_dir(path.parent().unwrap_or(&path))?;
+        // `/run` is in memory, so no fsync is needed. The rename keeps readers from seeing a partial file.
+        write_unsynced(&path, &text)
+    }
+}

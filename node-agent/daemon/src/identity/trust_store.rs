@@ -1,0 +1,92 @@
+//! Writes the trust anchors that components use to verify TLS clients.
+//!
+//! | file | on | content |
+//! |---|---|---|
+//! | `ca.crt` | all nodes | the cluster's CAs, followed on agents by the certificate of `local.pem` |
+//! | `local.pem` | agents | a self-signed client certificate and its key, for health checks of this node's components |
+//! | `admin-ca.crt` | masters | the issuer of the certificates that `castrum admin-cert` creates |
+//!
+//! An agent's node certificate is not valid for client authentication, so its health checks need `local.pem`. No other node
+//! trusts that certificate.
+
+use std::path::Path;
+
+use castrum_model::names::Role;
+use castrum_model::trust::admin_issuer;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
+};
+use zeroize::Zeroizing;
+
+use super::pki_files::{read_or_create, write_certificates};
+use super::{Identity, IdentityError};
+
+/// An agent's self-signed client certificate, followed by its key. Created once, and not affected by key rotation.
+pub(super) const LOCAL_FILE: &str = "local.pem";
+/// Length of an uncompressed P-256 point, which is the last field of a `SubjectPublicKeyInfo` (RFC 5480).
+const P256_POINT: usize = 65;
+
+/// Writes the files for `identity` into the directory `pki`. `authorities` are the CA certificates in PEM, in file order.
+pub(super) fn write(pki: &Path, identity: &Identity, authorities: &[String]) -> Result<(), IdentityError> {
+    let mut trusted = authorities.concat();
+    if identity.role == Role::Master {
+        write_certificates(&pki.join("admin-ca.crt"), &admin_anchor(identity)?)?;
+    } else {
+        let pair =
+            read_or_create(&pki.join(LOCAL_FILE), || local_pair(identity).map_err(IdentityError::Key))?;
+        let pair = String::from_utf8_lossy(&pair);
+        trusted.extend(pair.split_inclusive("-----END CERTIFICATE-----\n").next());
+    }
+    write_certificates(&pki.join("ca.crt"), &trusted)
+}
+
+/// Like [`write`], for a node whose components keep their certificate: CAs that `ca.crt` already contains keep their order.
+/// The issuer of `node.crt` must stay first, because some servers (Caddy 2.6) read only the first certificate of the file.
+pub(crate) fn write_keeping_order(pki: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    let before = std::fs::read_to_string(pki.join("ca.crt")).unwrap_or_default();
+    let mut authorities = identity.trusted.clone();
+    authorities.sort_by_key(|pem| before.find(pem.trim()).unwrap_or(usize::MAX));
+    write(pki, identity, &authorities)
+}
+
+fn local_pair(identity: &Identity) -> Result<Zeroizing<Vec<u8>>, rcgen::Error> {
+    let key = KeyPair::generate()?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, format!("{} health checks", identity.node));
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    let pair = params.self_signed(&key)?.pem() + &Zeroizing::new(key.serialize_pem());
+    Ok(Zeroizing::new(pair.into_bytes()))
+}
+
+/// Binds the public key of the signing CA to the admin issuer name.
+///
+/// A certificate chains to an anchor by issuer name and key, so only a server that loads this anchor accepts admin
+/// certificates. Deriving the anchor from the CA makes it follow key rotation. Verifiers do not check the signature of a
+/// trust anchor (RFC 5280, section 6.1), so a throwaway key signs it.
+fn admin_anchor(identity: &Identity) -> Result<String, IdentityError> {
+    let ca = webpki::EndEntityCert::try_from(&identity.authorities[0]);
+    let ca = ca.map_err(|source| IdentityError::Certificate { name: "its CA".to_owned(), source })?;
+    let info = ca.subject_public_key_info();
+    let key = P256Key(&info[info.len().saturating_sub(P256_POINT)..]);
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, admin_issuer(&identity.cluster));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    let signer = Issuer::new(CertificateParams::default(), KeyPair::generate().map_err(IdentityError::Key)?);
+    Ok(params.signed_by(&key, &signer).map_err(IdentityError::Key)?.pem())
+}
+
+/// The public key of a cluster CA, which is always a P-256 key.
+struct P256Key<'a>(&'a [u8]);
+
+impl PublicKeyData for P256Key<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}

@@ -1,0 +1,93 @@
+//! Stores the node's state in one JSON file that is replaced atomically, and verifies manifests with the node's trusted keys.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use castrum_agent_core::{Backend, NodeMachine, NodeState, STATE_FORMAT};
+use castrum_model::manifest::{Manifest, SignedManifest};
+use castrum_model::names::NodeName;
+
+use crate::error::chain;
+use crate::host::files::{FileError, read_if_there, write_whole};
+use crate::identity::{Identity, ManifestError};
+
+/// Why the state file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum StateFileError {
+    /// It could not be read or written.
+    #[error("use the ledger")]
+    File(#[from] FileError),
+    /// It cannot be parsed.
+    #[error("understand the ledger `{}`", path.display())]
+    Form {
+        /// The file.
+        path: PathBuf,
+        /// The parse error.
+        source: serde_json::Error,
+    },
+    /// It has another format version.
+    #[error("the ledger has the form {found}, and this agent understands {STATE_FORMAT} only")]
+    Format {
+        /// The version in the file.
+        found: u32,
+    },
+    /// The state could not be serialized.
+    #[error("write the ledger as JSON")]
+    Json(#[source] serde_json::Error),
+}
+
+/// The [`Backend`] of a real node.
+#[derive(Debug)]
+pub struct StateFile {
+    path: PathBuf,
+    identity: Arc<Identity>,
+}
+
+impl StateFile {
+    /// Loads the state machine from `path`. A missing file is an empty state.
+    pub fn open(path: &Path, identity: &Arc<Identity>) -> Result<NodeMachine<Self>, StateFileError> {
+        let state: NodeState<SignedManifest> = match read_if_there(path)? {
+            None => NodeState::default(),
+            Some(text) => serde_json::from_slice(&text)
+                .map_err(|source| StateFileError::Form { path: path.to_owned(), source })?,
+        };
+        if state.format_version != STATE_FORMAT {
+            return Err(StateFileError::Format { found: state.format_version });
+        }
+        Ok(NodeMachine::new(Self { path: path.to_owned(), identity: Arc::clone(identity) }, state))
+    }
+}
+
+impl Backend for StateFile {
+    type Envelope = SignedManifest;
+    type VerifyError = ManifestError;
+    type SaveError = StateFileError;
+
+    fn node(&self) -> &NodeName {
+        &self.identity.node
+    }
+
+    fn incarnation(&self) -> String {
+        self.identity.incarnation.to_string()
+    }
+
+    fn is_trusted(&self, signed: &SignedManifest) -> bool {
+        self.identity.vouch(signed).is_ok()
+    }
+
+    fn verify(&self, signed: &SignedManifest) -> Result<Arc<Manifest>, ManifestError> {
+        self.identity.verify(signed).map(Arc::new)
+    }
+
+    fn save(&mut self, state: &NodeState<SignedManifest>) -> Result<(), StateFileError> {
+        let text = serde_json::to_vec(state).map_err(StateFileError::Json)?;
+        Ok(write_whole(&self.path, &text, 0o600)?)
+    }
+
+    fn describe(error: &StateFileError) -> String {
+        chain(error)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,212 @@
+//! Which signed manifests a node accepts, and what it reads back from its state file after a restart.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use castrum_agent_core::Rejection;
+use castrum_model::manifest::Blob;
+use castrum_model::names::{Digest, Role, Timestamp};
+use castrum_model::trust::signing_input;
+use ring::rand::SystemRandom;
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+
+use super::*;
+
+const NOW: Timestamp = Timestamp(0);
+
+struct Cluster {
+    dir: tempfile::TempDir,
+    key: Ed25519KeyPair,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).unwrap();
+        Self { dir: tempfile::tempdir().unwrap(), key: Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).unwrap() }
+    }
+
+    fn identity(&self) -> Arc<Identity> {
+        let ca = rcgen::generate_simple_self_signed(vec!["ca".to_owned()]).unwrap().cert.pem();
+        let boot = serde_json::json!({
+            "format_version": 1, "cluster": "0123456789ab", "node": "agents-1", "role": "agent", "incarnation": 1,
+            "expires": 1, "masters": [], "ca": ca, "agent": null, "api_port": 7443,
+            "verify_key": STANDARD.encode(self.key.public_key().as_ref()),
+        });
+        let state = self.dir.path().join("var/lib/castrum");
+        std::fs::create_dir_all(&state).unwrap();
+        std::fs::write(state.join("boot.json"), boot.to_string()).unwrap();
+        Identity::load(self.dir.path()).unwrap()
+    }
+
+    fn path(&self) -> PathBuf {
+        self.dir.path().join("var/lib/castrum/ledger.json")
+    }
+
+    fn manifest(&self, node: &str, generation: u64, name: &str) -> SignedManifest {
+        self.manifest_for(node, None, generation, name)
+    }
+
+    fn manifest_for(&self, node: &str, machine: Option<&str>, generation: u64, name: &str) -> SignedManifest {
+        let manifest = Manifest {
+            format_version: 1,
+            cluster: "0123456789ab".parse().unwrap(),
+            cluster_name: name.parse().unwrap(),
+            node: node.parse().unwrap(),
+            role: Role::Agent,
+            generation,
+            content: Digest::of(b""),
+            agent: Blob { digest: Digest::of(b"agent"), size: 1 },
+            masters: Vec::new(),
+            preflight: None,
+            incarnation: machine.map(str::to_owned),
+            excused: std::collections::BTreeSet::new(),
+            authorized_keys: Vec::new(),
+            probation: None,
+            orders: std::collections::BTreeMap::new(),
+            recall: std::collections::BTreeMap::new(),
+            availability: castrum_model::availability::Availability::Active,
+            credentials: None,
+            components: Vec::new(),
+        }
+        .sealed();
+        let text = serde_json::to_string(&manifest).unwrap();
+        self.sign(SignedManifest {
+            node: manifest.node,
+            generation,
+            content: manifest.content,
+            signature: String::new(),
+            manifest: text,
+        })
+    }
+
+    fn sign(&self, signed: SignedManifest) -> SignedManifest {
+        let signature = self.key.sign(&signing_input("manifest", signed.manifest.as_bytes()));
+        SignedManifest { signature: STANDARD.encode(signature), ..signed }
+    }
+
+    /// The same with something in it that this agent does not understand.
+    fn later(&self, signed: SignedManifest) -> SignedManifest {
+        let manifest = signed.manifest.replacen('{', "{\"tides\":1,", 1);
+        self.sign(SignedManifest { manifest, ..signed })
+    }
+}
+
+fn refused(result: Result<bool, Rejection<StateFile>>) -> String {
+    match result {
+        Err(Rejection::Unverified(_)) => "unverified".into(),
+        Err(Rejection::OtherNode(_)) => "other node".into(),
+        Err(Rejection::OtherMachine(_)) => "other machine".into(),
+        Err(Rejection::Older { .. }) => "older".into(),
+        Err(Rejection::OtherContent(_)) => "other content".into(),
+        other => format!("{other:?}"),
+    }
+}
+
+#[test]
+fn generations_only_grow_also_over_a_restart() {
+    let cluster = Cluster::new();
+    let identity = cluster.identity();
+    let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
+    assert!(machine.accept(cluster.manifest("agents-1", 2, "demo"), NOW).unwrap());
+    for _ in 0..2 {
+        assert!(
+            !machine.accept(cluster.manifest("agents-1", 2, "demo"), NOW).unwrap(),
+            "the same is nothing new"
+        );
+        assert_eq!(refused(machine.accept(cluster.manifest("agents-1", 1, "demo"), NOW)), "older");
+        assert_eq!(refused(machine.accept(cluster.manifest("agents-1", 2, "other"), NOW)), "other content");
+        machine = StateFile::open(&cluster.path(), &identity).unwrap();
+    }
+    assert!(machine.accept(cluster.manifest("agents-1", 3, "other"), NOW).unwrap());
+    assert_eq!(machine.manifest().unwrap().generation, 3);
+}
+
+#[test]
+fn what_is_for_another_machine_of_the_name_is_passed_over_and_does_not_bind() {
+    let cluster = Cluster::new();
+    let identity = cluster.identity();
+    let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
+    let offered = |generation, incarnation| cluster.manifest_for("agents-1", incarnation, generation, "demo");
+    for incarnation in ["0", "2", "01", ""] {
+        assert_eq!(refused(machine.accept(offered(5, Some(incarnation)), NOW)), "other machine");
+    }
+    assert!(machine.manifest().is_none() && !cluster.path().exists());
+    assert!(machine.accept(offered(2, Some("1")), NOW).unwrap(), "what is for this one");
+    assert!(machine.accept(offered(3, None), NOW).unwrap(), "what is for any");
+}
+
+#[test]
+fn what_a_later_agent_took_up_is_kept_and_binds_this_one() {
+    let cluster = Cluster::new();
+    let identity = cluster.identity();
+    let held = cluster.later(cluster.manifest("agents-1", 5, "demo"));
+    let ledger = serde_json::json!({
+        "format_version": 1, "manifest": held, "units_loaded": null, "tides": 1,
+        "components": { "etcd": { "wave": 1, "applied": null, "started": null, "intent": null, "member": false,
+            "settled": null, "moon": "full" } },
+    });
+    std::fs::write(cluster.path(), ledger.to_string()).unwrap();
+    let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
+    assert!(machine.manifest().is_none() && machine.state().components.len() == 1);
+    assert_eq!(refused(machine.accept(held, NOW)), "unverified", "it is not understood");
+    assert_eq!(refused(machine.accept(cluster.manifest("agents-1", 4, "demo"), NOW)), "older");
+    assert_eq!(refused(machine.accept(cluster.manifest("agents-1", 5, "other"), NOW)), "other content");
+    assert!(machine.accept(cluster.manifest("agents-1", 6, "demo"), NOW).unwrap());
+}
+
+#[test]
+fn what_is_not_for_this_node_by_this_cluster_is_refused_first() {
+    let (cluster, stranger) = (Cluster::new(), Cluster::new());
+    let identity = cluster.identity();
+    let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
+    assert_eq!(refused(machine.accept(stranger.manifest("agents-1", 9, "demo"), NOW)), "unverified");
+    assert_eq!(refused(machine.accept(cluster.manifest("agents-2", 9, "demo"), NOW)), "other node");
+    let mut bent = cluster.manifest("agents-1", 1, "demo");
+    bent.generation = 9;
+    assert_eq!(refused(machine.accept(bent, NOW)), "unverified");
+    assert!(machine.manifest().is_none() && !cluster.path().exists());
+}
+
+#[test]
+fn what_is_held_is_signed_anew_and_nothing_else_is_taken_for_it() {
+    let (cluster, successor) = (Cluster::new(), Cluster::new());
+    let identity = cluster.identity();
+    let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
+    machine.accept(cluster.manifest("agents-1", 7, "demo"), NOW).unwrap();
+    let identity = successor.identity();
+    let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
+    assert!(machine.manifest().is_none(), "the key before is not trusted any more");
+    let resigned = |machine: &mut NodeMachine<StateFile>, signed| {
+        refused(machine.replace_signature(signed).map(|()| true))
+    };
+    assert_eq!(resigned(&mut machine, cluster.manifest("agents-1", 7, "demo")), "unverified");
+    assert_eq!(resigned(&mut machine, successor.manifest("agents-2", 7, "demo")), "other node");
+    assert_eq!(resigned(&mut machine, successor.manifest("agents-1", 6, "demo")), "older");
+    assert_eq!(resigned(&mut machine, successor.manifest("agents-1", 7, "other")), "other content");
+    assert_eq!(resigned(&mut machine, successor.manifest("agents-1", 8, "demo")), "other content");
+    machine.replace_signature(successor.manifest("agents-1", 7, "demo")).unwrap();
+    let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
+    assert_eq!(machine.manifest().unwrap().generation, 7);
+    assert_eq!(refused(machine.accept(successor.manifest("agents-1", 6, "demo"), NOW)), "older");
+    assert!(machine.accept(successor.manifest("agents-1", 8, "other"), NOW).unwrap());
+}
+
+#[test]
+fn a_ledger_that_cannot_be_written_is_not_changed() {
+    let cluster = Cluster::new();
+    let identity = cluster.identity();
+    let mut machine = StateFile::open(Path::new("/proc/castrum/ledger.json"), &identity).unwrap();
+    let accepted = machine.accept(cluster.manifest("agents-1", 1, "demo"), NOW);
+    assert!(matches!(accepted, Err(Rejection::Save(StateFileError::File(_)))), "{accepted:?}");
+    assert!(machine.manifest().is_none() && machine.state().manifest.is_none());
+}
+
+#[test]
+fn a_torn_or_unknown_ledger_is_an_error_and_not_an_empty_one() {
+    let cluster = Cluster::new();
+    let identity = cluster.identity();
+    std::fs::write(cluster.path(), "{\"format_ver").unwrap();
+    assert!(matches!(StateFile::open(&cluster.path(), &identity), Err(StateFileError::Form { .. })));
+    let newer = r#"{"format_version":2,"manifest":null,"units_loaded":null,"components":{}}"#;
+    std::fs::write(cluster.path(), newer).unwrap();
+    assert!(matches!(StateFile::open(&cluster.path(), &identity), Err(StateFileError::Format { found: 2 })));
+}

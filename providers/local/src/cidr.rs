@@ -1,0 +1,101 @@
+//! Chooses the address range of a cluster and the addresses in it.
+
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize as _, Deserializer, Serializer};
+use sha2::{Digest as _, Sha256};
+
+/// The offset of the first node address. The bridge address and a reserve come before it.
+const FIRST_NODE: u32 = 10;
+
+/// Candidate number `attempt` for `seed`: a range in 10.0.0.0/8 that is large enough for `nodes`.
+pub(crate) fn candidate(seed: &str, nodes: u32, attempt: u32) -> Ipv4Net {
+    let prefix = (9..=24).rev().find(|prefix| capacity(*prefix) >= nodes).unwrap_or(9);
+    let digest = Sha256::digest(format!("{seed}\0{attempt}"));
+    let number = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+    let slot = number % (1 << (prefix - 8));
+    Ipv4Net::new_assert(Ipv4Addr::from((10 << 24) | (slot << (32 - prefix))), prefix)
+}
+
+/// The number of node addresses in a range with this prefix length (at most 24).
+fn capacity(prefix: u8) -> u32 {
+    (u32::MAX >> prefix) - FIRST_NODE
+}
+
+/// Whether `range` has an address for each of `nodes`.
+pub(crate) fn holds(range: Ipv4Net, nodes: u32) -> bool {
+    range.prefix_len() <= 24 && capacity(range.prefix_len()) >= nodes
+}
+
+/// The host's own address on the bridge.
+pub(crate) fn bridge_address(range: Ipv4Net) -> Ipv4Addr {
+    Ipv4Addr::from(range.network().to_bits() + 1)
+}
+
+/// All addresses for nodes, in ascending order.
+pub(crate) fn node_addresses(range: Ipv4Net) -> impl Iterator<Item = Ipv4Addr> {
+    range.hosts().skip(FIRST_NODE as usize - 1)
+}
+
+/// Parses a range, or a bare address as a /32, which is how `ip route` prints host routes. Clears the host bits.
+pub(crate) fn parse(text: &str) -> Option<Ipv4Net> {
+    let range = text.parse::<Ipv4Net>().ok().or_else(|| Some(text.parse::<Ipv4Addr>().ok()?.into()))?;
+    Some(range.trunc())
+}
+
+/// Writes a range as text, for `#[serde(with)]`.
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+pub(crate) fn serialize<S: Serializer>(range: &Ipv4Net, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(range)
+}
+
+/// Reads a range from text, for `#[serde(with)]`.
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ipv4Net, D::Error> {
+    String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_model::network::overlap;
+
+    use super::*;
+
+    fn range(text: &str) -> Ipv4Net {
+        parse(text).unwrap()
+    }
+
+    #[test]
+    fn a_range_grows_with_the_cluster() {
+        for (nodes, prefix) in [(1, 24), (245, 24), (246, 23), (250, 23), (500, 23), (1000, 22), (10_000, 18)]
+        {
+            let derived = candidate("seed", nodes, 0);
+            assert_eq!(derived.prefix_len(), prefix, "{nodes} nodes");
+            assert!(holds(derived, nodes), "{nodes} nodes in {derived}");
+            assert!(node_addresses(derived).count() >= nodes as usize, "{nodes} nodes in {derived}");
+            assert!(overlap(derived, range("10.0.0.0/8")), "{derived}");
+        }
+    }
+
+    #[test]
+    fn the_choice_is_stable_and_moves_on() {
+        assert_eq!(candidate("a", 5, 0), candidate("a", 5, 0));
+        assert_ne!(candidate("a", 5, 0), candidate("a", 5, 1));
+        assert_ne!(candidate("a", 5, 0), candidate("b", 5, 0));
+    }
+
+    #[test]
+    fn overlap_is_seen_both_ways() {
+        assert!(overlap(range("10.1.2.0/24"), range("10.1.0.0/16")));
+        assert!(overlap(range("10.1.0.0/16"), range("10.1.2.7")));
+        assert!(!overlap(range("10.1.2.0/24"), range("10.1.3.0/24")));
+        assert!(overlap(range("0.0.0.0/0"), range("10.1.3.0/24")));
+    }
+
+    #[test]
+    fn addresses_leave_out_the_host_and_the_broadcast() {
+        let addresses: Vec<_> = node_addresses(range("10.1.2.0/24")).collect();
+        assert_eq!(addresses[0], Ipv4Addr::new(10, 1, 2, 10));
+        assert_eq!(addresses.last(), Some(&Ipv4Addr::new(10, 1, 2, 254)));
+    }
+}

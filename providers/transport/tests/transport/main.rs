@@ -1,0 +1,8 @@
+//! Tests of the SSH client against real `sshd` processes.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod networks;
+mod sessions;
+#[path = "../support/mod.rs"]
+mod support;

@@ -1,0 +1,36 @@
+//! What is planned, proven and carried out in simulated worlds, and the rules of the tree. In one program: each of its own would
+//! take as long to link as all of them take to run.
+
+mod agent_update;
+mod availability;
+mod batch_rollback;
+mod blocked_members;
+mod boot;
+mod crash_loops;
+mod deadlocks;
+mod decommission;
+mod disruption;
+mod docs;
+mod drain;
+mod engine;
+mod forecasts;
+mod infrastructure;
+mod keys;
+mod kills;
+mod markdown;
+mod member_lists;
+mod members;
+mod orphans;
+mod plan;
+mod preflight;
+mod random_scenarios;
+mod rebootstrap;
+mod recover;
+mod replacement;
+mod restores;
+mod rollout;
+mod rollout_failures;
+mod safety;
+mod scripts;
+mod small_groups;
+mod waits;

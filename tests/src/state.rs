@@ -1,0 +1,103 @@
+//! Shortcuts that put a [`ClusterState`] into a given condition.
+//!
+//! Some tests need a state that no single transition produces, such as a member that is missing from one component only. These
+//! shortcuts edit the serialized state, as an operator could edit the lock file.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::membership::{Charter, Charters};
+use castrum_model::names::{ComponentName, NodeName};
+use castrum_planner::desired::Desired;
+use castrum_planner::lock::{ClusterState, PendingRestore, StateChange};
+use serde::Serialize;
+
+/// Sets up a [`ClusterState`] for a test.
+pub trait StateFixture {
+    /// Overwrites the bootstrap nodes.
+    fn set_bootstrap_nodes(&mut self, nodes: &BTreeMap<ComponentName, NodeName>);
+
+    /// Overwrites the member lists.
+    fn set_members(&mut self, members: &Charters);
+
+    /// Edits the member lists without advancing their serials.
+    fn edit_members(&mut self, edit: impl FnOnce(&mut Charters));
+
+    /// Copies the bootstrap nodes and the member lists of `other`.
+    fn copy_membership(&mut self, other: &ClusterState);
+
+    /// Marks machines for replacement, as a changed blueprint does.
+    fn mark_for_replacement(&mut self, nodes: impl IntoIterator<Item = NodeName>);
+
+    /// Requests a replacement, as `castrum node replace` does.
+    fn request_replacement(&mut self, node: &NodeName);
+
+    /// Begins a restore for which no member is lost.
+    fn begin_restore(&mut self, component: &ComponentName, restore: PendingRestore, bootstrap: bool);
+}
+
+impl StateFixture for ClusterState {
+    fn set_bootstrap_nodes(&mut self, nodes: &BTreeMap<ComponentName, NodeName>) {
+        overwrite(self, "bootstrap_nodes", nodes);
+    }
+
+    fn set_members(&mut self, members: &Charters) {
+        overwrite(self, "members", members);
+    }
+
+    fn edit_members(&mut self, edit: impl FnOnce(&mut Charters)) {
+        let mut members = self.members().clone();
+        edit(&mut members);
+        self.set_members(&members);
+    }
+
+    fn copy_membership(&mut self, other: &ClusterState) {
+        self.set_bootstrap_nodes(other.bootstrap_nodes());
+        self.set_members(other.members());
+    }
+
+    fn mark_for_replacement(&mut self, nodes: impl IntoIterator<Item = NodeName>) {
+        for node in nodes {
+            self.apply(StateChange::MarkForReplacement { node, requested: false });
+        }
+    }
+
+    fn request_replacement(&mut self, node: &NodeName) {
+        self.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+    }
+
+    fn begin_restore(&mut self, component: &ComponentName, restore: PendingRestore, bootstrap: bool) {
+        let (component, lost) = (component.clone(), BTreeSet::new());
+        self.apply(StateChange::BeginRestore { component, restore, bootstrap, lost });
+    }
+}
+
+/// Derives a [`Desired`] with another state for a test.
+pub trait DesiredFixture {
+    /// A copy with these bootstrap nodes.
+    #[must_use]
+    fn with_bootstrap_nodes(&self, nodes: &BTreeMap<ComponentName, NodeName>) -> Self;
+
+    /// A copy with this member list of one component.
+    #[must_use]
+    fn with_members(&self, component: ComponentName, members: Charter) -> Self;
+}
+
+impl DesiredFixture for Desired {
+    fn with_bootstrap_nodes(&self, nodes: &BTreeMap<ComponentName, NodeName>) -> Self {
+        let mut desired = self.clone();
+        desired.state.set_bootstrap_nodes(nodes);
+        desired
+    }
+
+    fn with_members(&self, component: ComponentName, members: Charter) -> Self {
+        let mut desired = self.clone();
+        desired.state.edit_members(|all| drop(all.insert(component, members)));
+        desired
+    }
+}
+
+fn overwrite(state: &mut ClusterState, key: &str, value: &impl Serialize) {
+    let mut json = serde_json::to_value(&*state).expect("the state is plain data");
+    json[key] = serde_json::to_value(value).expect("the value is plain data");
+    *state = serde_json::from_value(json).expect("the state is still valid");
+}
