@@ -3,7 +3,7 @@
 SHELL := /bin/bash
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 TRIPLE := x86_64-unknown-linux-gnu
-# The programs for users: the CLI, and the node agent and provider executables beside it.
+# The binaries for users: the CLI, and the node agent and provider executables beside it.
 DIST := $(TARGET)/dist
 # It would replace the wrapper that links the agent statically (.cargo/config.toml).
 unexport RUSTC_WRAPPER
@@ -12,10 +12,10 @@ DEMO ?= blueprints/examples/local.yaml
 # The providers that have a `test-provider-NAME` target. `make test-providers PROVIDERS=aws` selects some.
 PROVIDERS ?= local aws
 
-.PHONY: demo clean-demo build build-quick build-aws agent bench setup setup-test format lint lint-aws list-providers \
+.PHONY: demo clean-demo build build-quick build-aws agent bench setup setup-test format deny lint lint-aws list-providers \
 	test test-providers test-e2e test-soak test-all \
-	test-unit test-sim test-smoke test-provider-local test-provider-aws test-scenarios test-soak-sim test-soak-aws
-# Compiling the AWS SDK takes 8 GiB, and tests on real nodes need the processors.
+	test-unit test-sim test-smoke test-provider-local test-provider-aws test-scenarios test-soak-sim test-soak-mutants test-soak-aws
+# Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
 
 ## Using Castrum
@@ -30,7 +30,7 @@ clean-demo:
 setup:
 	@tests/packages.sh build demo
 
-# Lightly optimized, and the two programs share their compiled dependencies.
+# Lightly optimized, and the two binaries share their compiled dependencies.
 build-quick:
 	cargo build --profile quick --package castrum --package castrum-agent
 	install -D --strip -t $(DIST) $(TARGET)/quick/castrum $(TARGET)/quick/castrum-agent
@@ -67,7 +67,7 @@ test-e2e:
 	$(SUITE) setup-test lint agent test-scenarios
 
 test-soak:
-	$(SUITE) setup-test lint lint-aws test-soak-sim test-soak-aws
+	$(SUITE) setup-test lint lint-aws test-soak-sim test-soak-mutants test-soak-aws
 
 test-all:
 	$(SUITE) test test-providers test-e2e test-soak
@@ -81,6 +81,10 @@ setup-test:
 	@tests/packages.sh build demo test
 	@tests/aws/peer.sh $(TARGET)/moto-venv >/dev/null
 
+# Not part of the gate. It needs `cargo install cargo-deny`.
+deny:
+	cargo deny check bans licenses sources
+
 format:
 	cargo fmt --all --check
 
@@ -89,12 +93,12 @@ SEPARATOR := __CLIPPY_HACKERY__
 CARGO := env RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS="--no-deps$(SEPARATOR)--deny$(SEPARATOR)warnings$(SEPARATOR)" cargo
 # Always the default members: another selection would rebuild dependencies with other features.
 CARGO_TEST := $(CARGO) test --no-fail-fast
-# The programs that tests run, stripped because every node gets a copy of the agent.
+# The binaries that tests run, stripped because every node gets a copy of the agent.
 TESTED := $(abspath $(TARGET)/tested)
 test-%: export CASTRUM_BIN := $(TESTED)/castrum
 test-%: export CASTRUM_PROVIDER_AWS := $(TESTED)/$(AWS)
 
-# Builds and lints all programs and tests, except the cloud providers.
+# Builds and lints all binaries and tests, except the cloud providers.
 lint: format
 	$(CARGO_TEST) --no-run --lib --bins --test '*'
 	install -D --strip -t $(TESTED) $(TARGET)/debug/castrum $(TARGET)/debug/castrum-agent
@@ -128,6 +132,9 @@ test-scenarios: lint agent
 
 test-soak-sim: lint
 	$(CARGO_TEST) --test sim -- --ignored
+
+test-soak-mutants:
+	tests/mutants/run.sh $(TARGET)/mutants
 
 test-soak-aws: lint lint-aws
 	CASTRUM_ALL_POINTS=1 $(CARGO_TEST) --test aws -- --include-ignored --test-threads 3

@@ -1,6 +1,6 @@
 #!/bin/bash
-# workload.sh CASTRUM BLUEPRINT: proves that a healthy cluster carries work. A service with two replicas on private agents
-# answers through the public agent's edge proxy, and a one-off job completes. Run again it finds its service as it left it.
+# workload.sh CASTRUM BLUEPRINT: checks that a healthy cluster runs workloads. A service with two replicas on private
+# agents must respond through the edge proxy, and a one-off job must complete. A second run reuses the service.
 set -euo pipefail
 [[ $# == 2 ]] || { echo "usage: $0 CASTRUM BLUEPRINT" >&2; exit 64; }
 castrum=$1 blueprint=$2
@@ -13,12 +13,12 @@ fail() {
     exit 1
 }
 
-# on NODE COMMAND: runs a command line on a node. What sudo says about names is no news.
+# on NODE COMMAND: runs a command on a node. Filters out sudo's harmless host name warning.
 on() {
     "$castrum" node ssh "$1" -f "$blueprint" -- "$2" 2> >(grep -v '^sudo: unable to resolve host' >&2)
 }
 
-# await SECONDS WHAT FUNCTION: until the function succeeds. What it saw last is the reason when it never does.
+# await SECONDS DESCRIPTION FUNCTION: polls until the function succeeds. On timeout, reports its last `$seen`.
 await() {
     local deadline=$((SECONDS + $1)) what=$2
     seen=nothing
@@ -28,7 +28,7 @@ await() {
     done
 }
 
-# nodes ROLE FIELD: a field of every node of that role, one a line.
+# nodes ROLE FIELD: prints a field of every node with that role, one per line.
 nodes() {
     "$castrum" get nodes --role "$1" -f "$blueprint" -o json </dev/null |
         python3 -c 'import json, sys
@@ -50,9 +50,9 @@ WORKDIR /www
 STOPSIGNAL SIGKILL
 CMD ["/bin/busybox", "sh", "/hello"]
 DOCKERFILE
-[[ -n $busybox ]] && "$busybox" true || fail "there is no busybox here; install the package busybox-static"
+[[ -n $busybox ]] && "$busybox" true || fail "busybox not found; install the package busybox-static"
 cp "$busybox" "$work/busybox"
-# Named by its content, on a registry that nobody can reach: what runs is what was built here.
+# The tag is a content hash and the registry is unreachable, so only the image built here can run.
 tag=$(cat "$work/Dockerfile" "$work/hello" "$work/busybox" | sha256sum | cut -c1-12)
 image=localhost/castrum-hello:$tag
 
@@ -60,9 +60,9 @@ mapfile -t masters < <(nodes master name)
 mapfile -t agents < <(nodes agent name)
 mapfile -t edges < <(nodes public-agent address)
 [[ ${#masters[@]} -gt 0 && ${#agents[@]} -gt 0 && ${#edges[@]} -gt 0 ]] ||
-    fail "the proof needs a master, a private agent and a public agent; there are ${#masters[@]}, ${#agents[@]} and ${#edges[@]}"
+    fail "this test needs a master, a private agent and a public agent; there are ${#masters[@]}, ${#agents[@]} and ${#edges[@]}"
 
-# The image, made from nothing on every node that may run it.
+# Build the image from scratch on every node that may run it.
 for agent in "${agents[@]}"; do
     if ! on "$agent" "sudo $docker image inspect $image >/dev/null 2>&1" </dev/null; then
         tar -C "$work" -c Dockerfile hello busybox | on "$agent" "sudo $docker build --quiet --tag $image -" >/dev/null ||
@@ -102,12 +102,12 @@ running() {
 await 180 "$replicas replicas of hello to run" running
 placed=$(sed 's/.* on \(.*\): Running.*/\1/' <<<"$seen" | sort -u | xargs)
 for node in $placed; do
-    [[ " ${agents[*]} " == *" $node "* ]] || fail "hello runs on $node, which is no private agent"
+    [[ " ${agents[*]} " == *" $node "* ]] || fail "hello runs on $node, which is not a private agent"
 done
 printf '%-10s %s\n' service "hello, $replicas replicas on $placed"
 
-# Every edge proxy leads to every replica. Engines that all started at once, as after a loss of power, try once a minute
-# to find each other, and know no names of services before.
+# Every edge proxy must reach every replica. Engines that start simultaneously, as after a power loss, retry gossip only
+# once a minute, and cannot resolve service names until then.
 for edge in "${edges[@]}"; do
     declare -A answered=()
     all_answer() {
@@ -119,7 +119,7 @@ for edge in "${edges[@]}"; do
     printf '%-10s %s\n' answers "through http://$edge/ with 'Host: hello.castrum.test': $(printf '%s\n' "${!answered[@]}" | sort | xargs)"
 done
 
-# A job that runs once. It is removed when it is done, so that the next proof begins anew.
+# Run a one-off job. Remove it afterwards, so that the next run can create it again.
 swarm "service rm castrum-proof >/dev/null 2>&1" || true
 swarm "service create $common --name castrum-proof --mode replicated-job --restart-condition none \
     $image /bin/busybox true" >/dev/null || fail "the job was not created"

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema/blueprint.schema.json
 
-# A whole cluster on this machine: every node is a Debian of its own with systemd, in namespaces on a private bridge.
+# A cluster on this machine. Each node runs Debian with systemd in its own namespaces, on a private bridge.
 apiVersion: castrum/v1
 name: demo
 
@@ -9,9 +9,9 @@ sites:
 
 groups:
   masters: { role: master, count: 3 }
-  # Reached from inside only; this is where workloads run.
+  # Reachable only from inside the cluster. Workloads run here.
   agents: { role: agent, count: 1 }
-  # Reached from outside; the edge proxy runs here.
+  # Reachable from outside. The edge proxy runs here.
   public: { role: public-agent, count: 1 }
 
 stack: { name: swarm }

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema/blueprint.schema.json
 
-# Two simulated sites: for looking at plans and forecasts of a larger cluster without making anything.
+# Two simulated sites, for previewing the plans of a larger cluster without creating anything.
 apiVersion: castrum/v1
 name: rehearsal
 

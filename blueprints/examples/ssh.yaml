@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schema/blueprint.schema.json
 
-# Machines that exist already. Each is reached over SSH as `castrum` itself would be: by the SSH agent's keys and
-# `~/.ssh/config`, unless the blueprint says otherwise. Host keys are always checked.
+# Existing hosts, reached over SSH. Castrum uses the SSH agent's keys and `~/.ssh/config` unless the blueprint overrides
+# them. Host keys are always verified.
 apiVersion: castrum/v1
 name: rack
 
@@ -9,7 +9,7 @@ sites:
   cellar: { provider: ssh }
 
 groups:
-  # `count` is the number of machines.
+  # `count` defaults to the number of machines listed.
   masters:
     role: master
     machines:

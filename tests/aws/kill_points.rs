@@ -1,10 +1,10 @@
-//! Every call of every verb on every kind: the provider is killed before it, after its effect, and after its answer. The
-//! next process finds what is there and completes it, and nothing is left over.
+//! Kills the provider at every API call of `ensure` and `remove`, for each resource kind: before the call,
+//! after its effect, and after its response. The next process must complete the operation without leftovers.
 //!
 //! ```text
-//!   for each kind, in the order of what needs what:
-//!     ensure, killed ──▶ ensure again ──▶ as if nothing had happened      and from the account as it was before, again
-//!     remove, killed ──▶ remove again ──▶ as if nothing had happened
+//! for each kind, in dependency order, starting from the same account state each time:
+//!   ensure, killed ──▶ ensure again ──▶ same account as without the kill
+//!   remove, killed ──▶ remove again ──▶ same account as without the kill
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,155 +13,161 @@ use std::time::{Duration, Instant};
 
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::resource::ResourceSpec;
-use castrum_provider::{BootData, Failure, Provider as _, Wanted};
+use castrum_provider::{EnsureRequest, Failure, Provider as _, UserData};
 use castrum_tests::cluster::small;
-use castrum_tests::moto::{Camp, Peer, Stop};
+use castrum_tests::moto::{Breakpoint, Emulator, MotoCluster};
 
 use crate::lifecycle::assert_same;
 
-const MOMENTS: [&str; 3] = ["before", "effect", "answer"];
-/// A call that asks to come again is repeated for so long.
-const PATIENCE: Duration = Duration::from_mins(1);
-const AGAIN: Duration = Duration::from_millis(50);
+const CALL_PHASES: [&str; 3] = ["before", "effect", "answer"];
+/// How long a retryable failure is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Whether every point is to be covered, and not only each kind of point once.
+/// Whether to test every kill point, not just one of each kind.
 pub fn all_points() -> bool {
     std::env::var_os("CASTRUM_ALL_POINTS").is_some_and(|value| value == "1" || value == "each")
 }
 
-/// Whether points that leave the same are all run as well.
+/// Whether to also test kill points that leave identical state.
 pub fn each_point() -> bool {
     std::env::var_os("CASTRUM_ALL_POINTS").is_some_and(|value| value == "each")
 }
 
-/// What is proven, and how much of it.
+/// Counts of all kill points and of the tested ones.
 #[derive(Default)]
-struct Tally {
+struct Coverage {
     points: usize,
     covered: usize,
     took: Duration,
     seen: BTreeSet<(bool, String, String, &'static str)>,
 }
 
-fn wanted(path: &ResourcePath, spec: &ResourceSpec) -> Wanted {
-    let boot_data = (path.kind == ResourceKind::Machine)
-        .then(|| BootData::new("#cloud-config\nhostname: x\n".to_owned()));
-    Wanted { path: path.clone(), spec: spec.clone(), boot_data }
+fn ensure_request(path: &ResourcePath, spec: &ResourceSpec) -> EnsureRequest {
+    let user_data = (path.kind == ResourceKind::Machine)
+        .then(|| UserData::new("#cloud-config\nhostname: x\n".to_owned()));
+    EnsureRequest { path: path.clone(), spec: spec.clone(), user_data }
 }
 
-/// Repeats a verb as the one place that retries would.
-async fn until_done<T, F: Future<Output = Result<T, Failure>>>(verb: impl Fn() -> F) -> T {
+/// Retries a provider operation as the engine would.
+async fn until_done<T, F: Future<Output = Result<T, Failure>>>(operation: impl Fn() -> F) -> T {
     let began = Instant::now();
     loop {
-        match verb().await {
+        match operation().await {
             Ok(done) => return done,
-            Err(failure) if failure.class.is_retryable() && began.elapsed() < PATIENCE => {
-                tokio::time::sleep(AGAIN).await;
+            Err(failure) if failure.class.is_retryable() && began.elapsed() < RETRY_TIMEOUT => {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            Err(failure) => panic!("it cannot be done: {failure:?}"),
+            Err(failure) => panic!("the operation failed permanently: {failure:?}"),
         }
     }
 }
 
-/// One verb on one resource.
+/// An `ensure` or `remove` of one resource.
 #[derive(Clone)]
-struct Deed {
-    wanted: Wanted,
+struct Operation {
+    request: EnsureRequest,
     removes: bool,
 }
 
-impl Deed {
-    async fn done(&self, camp: &Camp) {
+impl Operation {
+    async fn run(&self, harness: &MotoCluster) {
         if self.removes {
-            until_done(|| camp.cloud.remove(&self.wanted.path)).await;
+            until_done(|| harness.cloud.remove(&self.request.path)).await;
         } else {
-            until_done(|| camp.cloud.ensure(&self.wanted)).await;
+            until_done(|| harness.cloud.ensure(&self.request)).await;
         }
     }
 
-    /// Does it with a process that is killed at one point; the action at which it died.
-    async fn killed(&self, camp: &mut Camp, stop: &Stop) -> Option<String> {
-        camp.restart().await;
-        camp.peer.stop_at(stop).await;
-        let (cloud, deed) = (Arc::clone(&camp.cloud), self.clone());
+    /// Runs the operation and kills the provider at `stop`. Returns the API action at which it was killed.
+    async fn run_and_kill(&self, harness: &mut MotoCluster, stop: &Breakpoint) -> Option<String> {
+        harness.restart().await;
+        harness.emulator.pause_at(stop).await;
+        let (cloud, operation) = (Arc::clone(&harness.cloud), self.clone());
         let under_way = tokio::spawn(async move {
-            if deed.removes {
-                cloud.remove(&deed.wanted.path).await.map(drop)
+            if operation.removes {
+                cloud.remove(&operation.request.path).await.map(drop)
             } else {
-                cloud.ensure(&deed.wanted).await.map(drop)
+                cloud.ensure(&operation.request).await.map(drop)
             }
         });
-        let action = camp.peer.stopped(20).await;
-        camp.cloud.kill_process().await;
+        let action = harness.emulator.paused_action(20).await;
+        harness.cloud.kill_process().await;
         under_way.abort();
-        camp.peer.go_on().await;
-        camp.restart().await;
+        harness.emulator.resume().await;
+        harness.restart().await;
         action
     }
 }
 
-/// A deed, and the account before and after it.
+/// An operation, with the account state before and after it.
 struct Case<'a> {
-    deed: &'a Deed,
+    operation: &'a Operation,
     before: u64,
     after: String,
 }
 
 impl Case<'_> {
-    /// Kills the deed at one point, and does it again, from the account as it was before.
-    async fn prove(&self, camp: &mut Camp, stop: &Stop, action: &str) {
-        let text = format!("{} at its call {} ({action}), {}", self.deed.wanted.path, stop.nth, stop.moment);
-        camp.peer.restore(self.before).await;
-        // What is looked at side by side comes in any order, so that the call may be another one of these.
-        let reached = self.deed.killed(camp, stop).await;
-        assert!(reached.is_some(), "{}: it does not come to {text}", verb(self.deed));
-        println!("{} killed: {text}", verb(self.deed));
-        self.deed.done(camp).await;
-        assert_same(&camp.peer.named().await, &self.after);
+    /// Restores the initial account, kills the operation at `stop`, retries it, and checks the result.
+    async fn check_kill_point(&self, harness: &mut MotoCluster, stop: &Breakpoint, action: &str) {
+        let text =
+            format!("{} at its call {} ({action}), {}", self.operation.request.path, stop.nth, stop.moment);
+        harness.emulator.restore(self.before).await;
+        // Concurrent reads arrive in any order, so the nth call may differ from `action`.
+        let reached = self.operation.run_and_kill(harness, stop).await;
+        assert!(reached.is_some(), "{}: never reached {text}", verb(self.operation));
+        println!("{} killed: {text}", verb(self.operation));
+        self.operation.run(harness).await;
+        assert_same(&harness.emulator.normalized_account().await, &self.after);
     }
 }
 
-/// Kills one deed at all of its points. `undo` brings the account back to what it was before the deed: the same to the byte
-/// where nothing had to be made anew. It does so once: a point that ends with the same account ends with what can be taken back.
-async fn prove(camp: &mut Camp, (deed, undo): (&Deed, &Deed), tally: &mut Tally) {
-    let (account, before) = (camp.peer.account().await, camp.peer.copy().await);
-    camp.restart().await;
-    camp.peer.forget_calls().await;
-    deed.done(camp).await;
-    let calls = camp.peer.calls().await;
-    let case = Case { deed, before, after: camp.peer.named().await };
-    undo.done(camp).await;
+/// Tests an operation at all its kill points. `undo` reverses the operation; if `undo` is a removal, it must
+/// restore the account exactly. `undo` is checked only once, because every kill point ends in the same
+/// account state.
+async fn check_all_kill_points(
+    harness: &mut MotoCluster,
+    (operation, undo): (&Operation, &Operation),
+    coverage: &mut Coverage,
+) {
+    let (account, before) = (harness.emulator.account().await, harness.emulator.snapshot().await);
+    harness.restart().await;
+    harness.emulator.clear_calls().await;
+    operation.run(harness).await;
+    let calls = harness.emulator.calls().await;
+    let case = Case { operation, before, after: harness.emulator.normalized_account().await };
+    undo.run(harness).await;
     if undo.removes {
-        assert_same(&camp.peer.account().await, &account);
+        assert_same(&harness.emulator.account().await, &account);
     }
-    let what = variant(&deed.wanted.spec);
+    let kind = variant(&operation.request.spec);
     for (at, call) in calls.iter().enumerate() {
-        for moment in MOMENTS {
-            tally.points += 1;
-            // A call that only looks leaves the same world at all of its moments.
-            let same = call.looks() && moment != "before";
-            let new = tally.seen.insert((deed.removes, what.clone(), call.action.clone(), moment));
+        for moment in CALL_PHASES {
+            coverage.points += 1;
+            // A read-only call leaves the same state in all its phases.
+            let same = call.is_read_only() && moment != "before";
+            let new = coverage.seen.insert((operation.removes, kind.clone(), call.action.clone(), moment));
             if (!new || same) && !all_points() {
                 continue;
             }
             let began = Instant::now();
-            case.prove(camp, &Stop { nth: at + 1, moment }, &call.action).await;
-            tally.covered += 1;
-            tally.took += began.elapsed();
+            case.check_kill_point(harness, &Breakpoint { nth: at + 1, moment }, &call.action).await;
+            coverage.covered += 1;
+            coverage.took += began.elapsed();
         }
     }
-    camp.peer.restore(before).await;
-    camp.restart().await;
+    harness.emulator.restore(before).await;
+    harness.restart().await;
 }
 
-fn verb(deed: &Deed) -> &'static str {
-    if deed.removes { "remove" } else { "ensure" }
+fn verb(operation: &Operation) -> &'static str {
+    if operation.removes { "remove" } else { "ensure" }
 }
 
-/// The kind, with what makes its calls other ones.
+/// The resource kind, plus the properties that change which API calls it needs.
 fn variant(spec: &ResourceSpec) -> String {
     let more = match spec {
-        ResourceSpec::Subnet(spec) => format!(" {:?} {}", spec.exit, spec.gateway.is_some()),
+        ResourceSpec::Subnet(spec) => format!(" {:?} {}", spec.egress, spec.gateway.is_some()),
         ResourceSpec::Machine(spec) => {
             format!(" {} volumes, address {}", spec.attached.volumes.len(), spec.attached.address.is_some())
         }
@@ -170,17 +176,19 @@ fn variant(spec: &ResourceSpec) -> String {
     format!("{}{}", spec.kind(), more.split('(').next().unwrap_or_default())
 }
 
-/// Resources in the order of what needs what.
-pub fn in_order(resources: &BTreeMap<ResourcePath, ResourceSpec>) -> Vec<(ResourcePath, ResourceSpec)> {
+/// Sorts resources so that each comes after its dependencies.
+pub fn in_dependency_order(
+    resources: &BTreeMap<ResourcePath, ResourceSpec>,
+) -> Vec<(ResourcePath, ResourceSpec)> {
     let (mut left, mut ordered): (Vec<_>, Vec<(ResourcePath, ResourceSpec)>) =
         (resources.iter().collect(), Vec::new());
     while !left.is_empty() {
-        let there = |need: &(ResourceKind, &str)| {
+        let is_ordered = |need: &(ResourceKind, &str)| {
             ordered.iter().any(|(path, _)| (path.kind, path.name.as_str()) == *need)
         };
         let (now, later): (Vec<_>, Vec<_>) =
-            left.into_iter().partition(|(_, spec)| spec.needs().iter().all(there));
-        assert!(!now.is_empty(), "a circle of needs");
+            left.into_iter().partition(|(_, spec)| spec.dependencies().iter().all(is_ordered));
+        assert!(!now.is_empty(), "dependency cycle");
         ordered.extend(now.into_iter().map(|(path, spec)| (path.clone(), spec.clone())));
         left = later;
     }
@@ -190,24 +198,24 @@ pub fn in_order(resources: &BTreeMap<ResourcePath, ResourceSpec>) -> Vec<(Resour
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
 async fn a_provider_killed_at_any_call_is_completed_by_the_next() {
-    let peer = Peer::start();
-    let mut camp = Camp::new(peer, small(1)).await;
-    let (mut tally, mut proven) = (Tally::default(), BTreeSet::new());
-    for (path, spec) in in_order(&camp.desired().resources) {
-        let wanted = wanted(&path, &spec);
-        let (makes, removes) =
-            (Deed { wanted: wanted.clone(), removes: false }, Deed { wanted, removes: true });
-        if proven.insert(variant(&spec)) {
-            prove(&mut camp, (&makes, &removes), &mut tally).await;
-            makes.done(&camp).await;
-            prove(&mut camp, (&removes, &makes), &mut tally).await;
+    let emulator = Emulator::start();
+    let mut harness = MotoCluster::new(emulator, small(1)).await;
+    let (mut coverage, mut tested) = (Coverage::default(), BTreeSet::new());
+    for (path, spec) in in_dependency_order(&harness.desired().resources) {
+        let request = ensure_request(&path, &spec);
+        let (create, removes) =
+            (Operation { request: request.clone(), removes: false }, Operation { request, removes: true });
+        if tested.insert(variant(&spec)) {
+            check_all_kill_points(&mut harness, (&create, &removes), &mut coverage).await;
+            create.run(&harness).await;
+            check_all_kill_points(&mut harness, (&removes, &create), &mut coverage).await;
         } else {
-            makes.done(&camp).await;
+            create.run(&harness).await;
         }
     }
     println!(
         "{} of {} points covered in {:?}: duplicates 0, orphans 0",
-        tally.covered, tally.points, tally.took
+        coverage.covered, coverage.points, coverage.took
     );
-    assert!(tally.covered > 100, "only {} points were covered", tally.covered);
+    assert!(coverage.covered > 100, "only {} points were covered", coverage.covered);
 }

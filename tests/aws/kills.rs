@@ -1,37 +1,37 @@
-//! Whole commands, killed in their middle: provider and installer die at a call, and one more run makes the account what
-//! it would have been.
+//! Kills the provider and the engine at an API call in the middle of a command. One more run must bring the
+//! account to the same state as an uninterrupted run.
 
 use std::time::Duration;
 
 use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{Cluster, small};
-use castrum_tests::moto::{Camp, Peer, Stop};
+use castrum_tests::moto::{Breakpoint, Emulator, MotoCluster};
 
 use crate::kill_points::all_points;
 use crate::lifecycle::assert_same;
 
-const MOMENTS: [&str; 3] = ["effect", "before", "answer"];
-/// How many calls of a command are chosen to die at, evenly, and how many where all points are to be covered: what all of them
-/// leave is run by `states.rs`.
-const CHOSEN: usize = 2;
-const MANY: usize = 12;
+const CALL_PHASES: [&str; 3] = ["effect", "before", "answer"];
+/// The number of evenly spaced kill points per command, by default and with `CASTRUM_ALL_POINTS`.
+/// `partial_states.rs` covers the states that all other points leave.
+const DEFAULT_KILL_POINTS: usize = 2;
+const EXTENDED_KILL_POINTS: usize = 12;
 
-/// What a command brings about.
+/// The cluster operation under test.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Command {
+pub enum ClusterOperation {
     Apply,
     Grow,
     Shrink,
     Destroy,
 }
 
-/// Three masters, one public agent, and so many agents that they are twelve.
+/// Twelve nodes: three masters, one public agent and eight private agents.
 fn twelve() -> Cluster {
     small(8)
 }
 
-impl Command {
-    /// What there is before, and what is declared.
+impl ClusterOperation {
+    /// The initial cluster, if any, and the desired cluster.
     fn clusters(self) -> (Option<Cluster>, Cluster) {
         match self {
             Self::Apply => (None, twelve()),
@@ -41,66 +41,73 @@ impl Command {
         }
     }
 
-    /// The account of a new peer as it is before the command.
-    pub async fn begun(self) -> Camp {
+    /// Starts an emulator and creates the operation's initial state.
+    pub async fn set_up(self) -> MotoCluster {
         let (before, declared) = self.clusters();
-        let mut camp = Camp::new(Peer::start(), before.clone().unwrap_or_else(|| declared.clone())).await;
+        let mut harness =
+            MotoCluster::new(Emulator::start(), before.clone().unwrap_or_else(|| declared.clone())).await;
         if before.is_some() {
-            whole(&camp).await;
+            apply_converged(&harness).await;
         }
-        camp.declare(declared);
-        camp
+        harness.declare(declared);
+        harness
     }
 
-    /// Runs the command to its end.
-    pub async fn run(self, camp: &Camp) {
-        let (outcome, _) = if self == Self::Destroy { camp.destroy().await } else { camp.apply().await };
+    /// Runs the operation and asserts that it converges.
+    pub async fn run(self, harness: &MotoCluster) {
+        let (outcome, _) =
+            if self == Self::Destroy { harness.destroy().await } else { harness.apply().await };
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     }
 
-    /// Runs it until time stands still, and lets everybody die there. Whether it came to that.
-    async fn killed(self, camp: &mut Camp, stop: &Stop) -> bool {
-        camp.peer.stop_at(stop).await;
+    /// Runs the operation until the proxy pauses at `stop`, then kills the provider and the engine. Returns
+    /// whether `stop` was reached.
+    async fn run_and_kill(self, harness: &mut MotoCluster, stop: &Breakpoint) -> bool {
+        harness.emulator.pause_at(stop).await;
         let reached = tokio::select! {
-            () = self.run(camp) => false,
-            action = stopped(camp) => action,
+            () = self.run(harness) => false,
+            action = stopped(harness) => action,
         };
-        camp.cloud.kill_process().await;
-        camp.peer.go_on().await;
-        camp.restart().await;
+        harness.cloud.kill_process().await;
+        harness.emulator.resume().await;
+        harness.restart().await;
         reached
     }
 
-    async fn prove(self) {
-        let mut camp = self.begun().await;
-        let before = camp.left().await;
-        camp.peer.forget_calls().await;
-        self.run(&camp).await;
-        let (calls, done) = (camp.peer.calls().await.len(), camp.peer.named().await);
-        let chosen = if all_points() { MANY } else { CHOSEN };
+    async fn check_kill_points(self) {
+        let mut harness = self.set_up().await;
+        let before = harness.snapshot().await;
+        harness.emulator.clear_calls().await;
+        self.run(&harness).await;
+        let (calls, done) =
+            (harness.emulator.calls().await.len(), harness.emulator.normalized_account().await);
+        let chosen = if all_points() { EXTENDED_KILL_POINTS } else { DEFAULT_KILL_POINTS };
         let mut missed = 0;
         for index in 0..chosen {
-            let stop = Stop { nth: 1 + (2 * index + 1) * calls / (2 * chosen), moment: MOMENTS[index % 3] };
-            camp.back_to(&before).await;
-            missed += usize::from(!self.killed(&mut camp, &stop).await);
-            self.run(&camp).await;
-            assert_same(&camp.peer.named().await, &done);
+            let stop = Breakpoint {
+                nth: 1 + (2 * index + 1) * calls / (2 * chosen),
+                moment: CALL_PHASES[index % 3],
+            };
+            harness.restore(&before).await;
+            missed += usize::from(!self.run_and_kill(&mut harness, &stop).await);
+            self.run(&harness).await;
+            assert_same(&harness.emulator.normalized_account().await, &done);
         }
         println!("{chosen} of {} points covered, {missed} not reached: duplicates 0, orphans 0", calls * 3);
         assert!(missed < chosen, "{missed} of {chosen} points were not reached");
     }
 }
 
-/// The cluster as it is declared.
-async fn whole(camp: &Camp) {
-    let (outcome, _) = camp.apply().await;
+/// Applies the desired cluster and asserts that it converges.
+async fn apply_converged(harness: &MotoCluster) {
+    let (outcome, _) = harness.apply().await;
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
 }
 
-/// Waits until time stands still.
-async fn stopped(camp: &Camp) -> bool {
+/// Waits until the proxy pauses at the kill point.
+async fn stopped(harness: &MotoCluster) -> bool {
     loop {
-        if camp.peer.stopped(5).await.is_some() {
+        if harness.emulator.paused_action(5).await.is_some() {
             return true;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -108,23 +115,23 @@ async fn stopped(camp: &Camp) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_apply_killed_at_a_call_is_completed_by_one_more() {
-    Command::Apply.prove().await;
+async fn apply_killed_at_an_api_call_converges_on_rerun() {
+    ClusterOperation::Apply.check_kill_points().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
-async fn a_growth_killed_at_a_call_is_completed_by_one_more() {
-    Command::Grow.prove().await;
+async fn scale_up_killed_at_an_api_call_converges_on_rerun() {
+    ClusterOperation::Grow.check_kill_points().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
-async fn a_shrinking_killed_at_a_call_is_completed_by_one_more() {
-    Command::Shrink.prove().await;
+async fn scale_down_killed_at_an_api_call_converges_on_rerun() {
+    ClusterOperation::Shrink.check_kill_points().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_destroy_killed_at_a_call_is_completed_by_one_more() {
-    Command::Destroy.prove().await;
+async fn destroy_killed_at_an_api_call_converges_on_rerun() {
+    ClusterOperation::Destroy.check_kill_points().await;
 }

@@ -1,8 +1,8 @@
-//! The provider `aws`, as an executable of its own, against moto's server as a peer (`gate.py` tells what of a real
-//! account it shows), through the protocol, the engine and the command line.
+//! Tests the `aws` provider executable against the moto emulator, through the provider protocol, the engine
+//! and the CLI. `proxy.py` documents which behaviours of a real account are emulated.
 //!
-//! Machines are instances of the peer, which do not boot: where a whole cluster is made, its nodes are simulated
-//! (`castrum_tests::moto::Twin`), and everything else is the peer's.
+//! Emulated instances do not boot. Tests that need a whole cluster therefore simulate its nodes
+//! (`castrum_tests::moto::HybridProvider`), and keep all other resources in the emulator.
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 

@@ -1,102 +1,109 @@
-//! Whole commands, and everything that a kill in their middle can leave: time stands still at every moment of every call
-//! of one run, and what there is then is copied: the account, the lock file, the nodes. From each of these one more run makes
-//! the account what it would have been.
+//! Tests recovery from every state that killing a command can leave. The proxy pauses one run at each phase
+//! of each API call, and the test snapshots the account, the lock file and the nodes. From each snapshot, one
+//! more run must reach the same account state as the uninterrupted run.
 //!
 //! ```text
-//!   one run:   call 1 before ▪ effect ▪ answer ▪  call 2 before ▪ effect ▪ ...        each ▪ is copied
-//!   then:      copy ──▶ new provider, new engine ──▶ the command again ──▶ the account is the same text
+//! one run:   call 1 before ▪ effect ▪ answer ▪  call 2 before ▪ effect ▪ ...    (▪ = snapshot)
+//! then:      snapshot ──▶ new provider, new engine ──▶ rerun ──▶ identical account dump
 //! ```
 //!
-//! Nobody is killed here, but nothing lives on either: what is in memory of installer and provider is not copied. Moments that
-//! leave the same are run once. `kills.rs` kills real processes, at few points.
+//! No process is killed, but snapshots exclude the memory of the engine and the provider. Identical snapshots
+//! are tested once. `kills.rs` kills real processes at a few points.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use castrum_tests::moto::{Camp, Left, Stood};
+use castrum_tests::moto::{ClusterSnapshot, MotoCluster, PausedCall};
 
 use crate::kill_points::{all_points, each_point};
-use crate::kills::Command;
+use crate::kills::ClusterOperation;
 use crate::lifecycle::assert_same;
 
-/// How many states are run where not all are.
-const CHOSEN: usize = 2;
+/// The number of states to test unless `CASTRUM_ALL_POINTS` is set.
+const DEFAULT_STATES: usize = 2;
 
-/// Every moment of a run of the command.
-async fn watched(command: Command, camp: &Camp) -> Vec<(Stood, Left)> {
-    let mut moments = Vec::new();
-    camp.peer.watch().await;
+/// Runs the command, and takes a snapshot at each phase of each API call.
+async fn record_snapshots(
+    command: ClusterOperation,
+    harness: &MotoCluster,
+) -> Vec<(PausedCall, ClusterSnapshot)> {
+    let mut snapshots = Vec::new();
+    harness.emulator.single_step().await;
     let watch = async {
         loop {
-            if let Some(stood) = camp.peer.stands(5).await {
-                moments.push((stood, camp.left().await));
-                camp.peer.next().await;
+            if let Some(pause) = harness.emulator.paused_call(5).await {
+                snapshots.push((pause, harness.snapshot().await));
+                harness.emulator.next().await;
             }
         }
     };
     tokio::select! {
-        () = command.run(camp) => {}
+        () = command.run(harness) => {}
         () = watch => {}
     }
-    camp.peer.go_on().await;
-    moments
+    harness.emulator.resume().await;
+    snapshots
 }
 
-/// Completes the command from everything that a kill can leave.
-async fn prove(command: Command) {
+/// Reruns the command from the states that a kill can leave, and checks that it converges.
+async fn check_partial_states(command: ClusterOperation) {
     let began = Instant::now();
-    let mut camp = command.begun().await;
-    camp.peer.forget_calls().await;
-    let moments = watched(command, &camp).await;
-    let done = camp.peer.named().await;
+    let mut harness = command.set_up().await;
+    harness.emulator.clear_calls().await;
+    let snapshots = record_snapshots(command, &harness).await;
+    let done = harness.emulator.normalized_account().await;
     let mut states: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-    for (at, (_, left)) in moments.iter().enumerate() {
+    for (at, (_, snapshot)) in snapshots.iter().enumerate() {
         let alone = if each_point() { at } else { 0 };
-        states.entry((left.fingerprint(), alone)).or_default().push(at);
+        states.entry((snapshot.fingerprint(), alone)).or_default().push(at);
     }
     let watching = began.elapsed();
-    let every = if all_points() { 1 } else { states.len() / CHOSEN };
+    let every = if all_points() { 1 } else { states.len() / DEFAULT_STATES };
     let (mut covered, mut run, mut unfinished) = (0, 0, 0);
     for same in states.values().skip(every / 2).step_by(every) {
-        let (stood, left) = &moments[same[0]];
-        camp.back_to(left).await;
-        unfinished += usize::from(camp.peer.named().await != done);
-        println!("{command:?} again from call {} ({}), {}", stood.nth, stood.action, stood.moment);
-        command.run(&camp).await;
-        assert_same(&camp.peer.named().await, &done);
+        let (pause, snapshot) = &snapshots[same[0]];
+        harness.restore(snapshot).await;
+        unfinished += usize::from(harness.emulator.normalized_account().await != done);
+        println!("{command:?} again from call {} ({}), {}", pause.nth, pause.action, pause.moment);
+        command.run(&harness).await;
+        assert_same(&harness.emulator.normalized_account().await, &done);
         (covered, run) = (covered + same.len(), run + 1);
     }
     println!(
         "{command:?}: {covered} of {} points, which leave {run} of {} states, covered: duplicates 0, orphans 0; \
          watched in {watching:?}, in all {:?}",
-        moments.len(),
+        snapshots.len(),
         states.len(),
         began.elapsed()
     );
-    assert!(moments.len() > 100 && run >= CHOSEN, "only {} moments, {run} states run", moments.len());
-    assert!(unfinished * 2 >= run, "only {unfinished} of {run} states were other than at the end");
+    assert!(
+        snapshots.len() > 100 && run >= DEFAULT_STATES,
+        "only {} snapshots were taken and {run} states tested",
+        snapshots.len()
+    );
+    assert!(unfinished * 2 >= run, "only {unfinished} of {run} states differed from the final state");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
-async fn whatever_a_killed_apply_leaves_is_completed_by_one_more() {
-    prove(Command::Apply).await;
+async fn apply_converges_from_every_partial_state() {
+    check_partial_states(ClusterOperation::Apply).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
-async fn whatever_a_killed_growth_leaves_is_completed_by_one_more() {
-    prove(Command::Grow).await;
+async fn scale_up_converges_from_every_partial_state() {
+    check_partial_states(ClusterOperation::Grow).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
-async fn whatever_a_killed_shrinking_leaves_is_completed_by_one_more() {
-    prove(Command::Shrink).await;
+async fn scale_down_converges_from_every_partial_state() {
+    check_partial_states(ClusterOperation::Shrink).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
-async fn whatever_a_killed_destroy_leaves_is_completed_by_one_more() {
-    prove(Command::Destroy).await;
+async fn destroy_converges_from_every_partial_state() {
+    check_partial_states(ClusterOperation::Destroy).await;
 }

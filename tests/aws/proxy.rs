@@ -1,25 +1,25 @@
-//! The gate itself does what these tests count on.
+//! Tests the fault-injecting proxy and the emulator that the other AWS tests rely on.
 
-use castrum_tests::moto::Peer;
+use castrum_tests::moto::Emulator;
 
 #[test]
 #[ignore = "run by `make test-soak`"]
-fn the_gate_does_what_it_promises() {
-    let (kept, said) = Peer::test_gate();
-    assert!(kept, "{said}");
-    assert!(said.contains("\nRan ") && !said.contains("\nRan 0 "), "{said}");
+fn fault_proxy_passes_its_own_tests() {
+    let (passed, message) = Emulator::test_proxy();
+    assert!(passed, "{message}");
+    assert!(message.contains("\nRan ") && !message.contains("\nRan 0 "), "{message}");
 }
 
 #[tokio::test]
-async fn a_peer_is_empty_at_first_and_what_is_planted_is_there() {
-    let peer = Peer::start();
-    let empty = peer.account().await;
-    castrum_tests::moto::plant(&peer, "demo").await;
-    let planted = peer.account().await;
-    assert_ne!(empty, planted);
-    assert!(planted.contains("theirs-2") && planted.contains("ffffffffffff"), "{planted}");
-    assert_eq!(planted, peer.account().await);
-    peer.reset().await;
-    // Networks that every account has are made anew, with other ids.
-    assert!(!peer.account().await.contains("theirs"));
+async fn emulator_can_be_seeded_and_reset() {
+    let emulator = Emulator::start();
+    let empty = emulator.account().await;
+    castrum_tests::moto::create_foreign_resources(&emulator, "demo").await;
+    let seeded = emulator.account().await;
+    assert_ne!(empty, seeded);
+    assert!(seeded.contains("theirs-2") && seeded.contains("ffffffffffff"), "{seeded}");
+    assert_eq!(seeded, emulator.account().await);
+    emulator.reset().await;
+    // A reset re-creates the default VPCs with new IDs, so the dump cannot be compared with `empty`.
+    assert!(!emulator.account().await.contains("theirs"));
 }

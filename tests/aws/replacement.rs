@@ -1,99 +1,103 @@
-//! Machines that are replaced in an account: by such of another type, in another zone, and from another image.
+//! Tests replacing AWS machines after a change of instance type, zone or image.
 
 use std::collections::BTreeMap;
 
-use castrum_config::stack::Class;
+use castrum_config::stack::ChangeClass;
 use castrum_engine::pin::pin_newest_images;
 use castrum_model::names::ResourceKind;
-use castrum_planner::change::{Remade, replace_others};
-use castrum_planner::lock::machines;
+use castrum_planner::change::{MachineDiff, update_replacement_marks};
+use castrum_planner::lock::machine_configs;
 use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{site, small};
-use castrum_tests::moto::{Camp, Peer, plant};
+use castrum_tests::moto::{Emulator, MotoCluster, create_foreign_resources};
 use serde_json::json;
 
-use crate::lifecycle::{assert_nothing_to_do, changes, destroyed, made};
+use crate::lifecycle::{
+    assert_destroy_restores_account, assert_nothing_to_do, create_cluster, mutating_calls,
+};
 
-/// The newest image but one of those that the account has.
-const FORMER: &str = "ami-0c1e0a8e5d3f4b201";
+/// The second-newest image in the emulated account.
+const OLDER_IMAGE: &str = "ami-0c1e0a8e5d3f4b201";
 
-/// The instance of each machine.
-async fn instances(camp: &Camp) -> BTreeMap<String, String> {
-    let (engine, _heard, _canceller) = camp.engine();
-    let seen = engine.observe(&camp.desired()).await.resources;
+/// Maps each machine's name to its instance ID.
+async fn instances(harness: &MotoCluster) -> BTreeMap<String, String> {
+    let (engine, _events, _canceller) = harness.engine();
+    let seen = engine.observe(&harness.desired()).await.resources;
     let machines = seen.into_iter().filter(|(path, _)| path.kind == ResourceKind::Machine);
     machines.map(|(path, seen)| (path.name, seen.id)).collect()
 }
 
-/// Those that have another instance than before.
-fn others(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) -> Vec<String> {
+/// The names of the machines whose instance ID changed.
+fn replaced(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) -> Vec<String> {
     assert!(before.keys().eq(after.keys()), "{before:?} {after:?}");
     before.keys().filter(|name| before[*name] != after[*name]).cloned().collect()
 }
 
-/// Writes down what is otherwise of machines, as every run does that somebody said yes to: what is told of it.
-pub async fn take_in(camp: &Camp) -> Vec<(Class, Vec<String>)> {
-    let (engine, _heard, _canceller) = camp.engine();
-    let (abilities, desired) = (engine.sites.abilities(), camp.desired());
-    let wanted = machines(&camp.cluster.blueprint, &abilities);
-    let remade = Remade::of(&camp.project.lock(), wanted, &abilities);
+/// Records machine changes in the lock file, as a confirmed run does. Returns each change's class and nodes.
+pub async fn record_machine_changes(harness: &MotoCluster) -> Vec<(ChangeClass, Vec<String>)> {
+    let (engine, _events, _canceller) = harness.engine();
+    let (capabilities, desired) = (engine.sites.capabilities(), harness.desired());
+    let desired_machines = machine_configs(&harness.cluster.blueprint, &capabilities);
+    let remade = MachineDiff::new(&harness.project.lock(), desired_machines, &capabilities);
     let observed = engine.observe(&desired).await;
-    camp.project.change(|lock| remade.take_in(&mut lock.state, &desired, &observed));
-    let told = remade.changes(&camp.project.lock().state).into_iter();
-    told.map(|change| (change.class, change.nodes.iter().map(ToString::to_string).collect())).collect()
+    harness.project.change(|lock| remade.record(&mut lock.state, &desired, &observed));
+    let reported = remade.changes(&harness.project.lock().state).into_iter();
+    reported.map(|change| (change.class, change.nodes.iter().map(ToString::to_string).collect())).collect()
 }
 
-/// Applies what is written down, and holds it to the machines that are to be others by that.
-pub async fn replaces(camp: &Camp, nodes: &[&str]) {
-    let before = instances(camp).await;
-    camp.peer.forget_calls().await;
-    let (outcome, _) = camp.apply().await;
+/// Runs `apply`, and asserts that it replaces exactly `nodes`.
+pub async fn assert_apply_replaces(harness: &MotoCluster, nodes: &[&str]) {
+    let before = instances(harness).await;
+    harness.emulator.clear_calls().await;
+    let (outcome, _) = harness.apply().await;
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    let calls = changes(&camp.peer.calls().await);
+    let calls = mutating_calls(&harness.emulator.calls().await);
     println!("replacing {nodes:?}: {calls:?}");
-    assert_eq!(others(&before, &instances(camp).await), nodes);
+    assert_eq!(replaced(&before, &instances(harness).await), nodes);
     assert_eq!(calls.get("RunInstances"), Some(&nodes.len()), "{calls:?}");
-    assert!(camp.project.lock().state.replaced_nodes().is_empty());
-    assert_nothing_to_do(camp).await;
+    assert!(harness.project.lock().state.replaced_nodes().is_empty());
+    assert_nothing_to_do(harness).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_of_another_type_or_in_another_zone_take_the_place_of_the_former() {
-    let (mut camp, before) = made().await;
-    assert_eq!(take_in(&camp).await, []);
+async fn changing_instance_type_or_zone_replaces_machines() {
+    let (mut harness, before) = create_cluster().await;
+    assert_eq!(record_machine_changes(&harness).await, []);
     let agents = || "agents".parse::<castrum_model::names::GroupName>().unwrap();
-    camp.cluster.blueprint.groups.get_mut(&agents()).unwrap().size.cpus = 4;
+    harness.cluster.blueprint.groups.get_mut(&agents()).unwrap().size.cpus = 4;
     let nodes = ["agents-1", "agents-2"].map(str::to_owned).to_vec();
-    assert_eq!(take_in(&camp).await, [(Class::Recreate, nodes)]);
-    replaces(&camp, &["agents-1", "agents-2"]).await;
-    // What turns fall on the second zone moves with it.
+    assert_eq!(record_machine_changes(&harness).await, [(ChangeClass::Recreate, nodes)]);
+    assert_apply_replaces(&harness, &["agents-1", "agents-2"]).await;
+    // Machines are spread over zones round-robin, so those in the second zone move.
     let zones = json!(["eu-central-1a", "eu-central-1c"]);
-    camp.cluster.blueprint.sites.get_mut(&site()).unwrap().settings.insert("zones".to_owned(), zones);
-    camp.restart().await;
-    let told = take_in(&camp).await;
+    harness.cluster.blueprint.sites.get_mut(&site()).unwrap().settings.insert("zones".to_owned(), zones);
+    harness.restart().await;
+    let reported = record_machine_changes(&harness).await;
     let moved = [vec!["agents-2".to_owned()], vec!["masters-2".to_owned()]];
-    assert_eq!(told, moved.map(|nodes| (Class::Recreate, nodes)));
-    replaces(&camp, &["agents-2", "masters-2"]).await;
-    destroyed(&camp, &before).await;
+    assert_eq!(reported, moved.map(|nodes| (ChangeClass::Recreate, nodes)));
+    assert_apply_replaces(&harness, &["agents-2", "masters-2"]).await;
+    assert_destroy_restores_account(&harness, &before).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_of_a_newer_image_take_the_place_of_the_former() {
-    let peer = Peer::start();
-    plant(&peer, "0123456789ab").await;
-    let before = peer.account().await;
-    let camp = Camp::new(peer, small(1)).await;
-    camp.project.change(|lock| FORMER.clone_into(&mut lock.pins.images.get_mut(&site()).unwrap().id));
-    let (outcome, _) = camp.apply().await;
+async fn pinning_a_newer_image_replaces_all_machines() {
+    let emulator = Emulator::start();
+    create_foreign_resources(&emulator, "0123456789ab").await;
+    let before = emulator.account().await;
+    let harness = MotoCluster::new(emulator, small(1)).await;
+    harness.project.change(|lock| OLDER_IMAGE.clone_into(&mut lock.pins.images.get_mut(&site()).unwrap().id));
+    let (outcome, _) = harness.apply().await;
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    let (engine, _heard, _canceller) = camp.engine();
-    let mut next = camp.project.lock();
+    let (engine, _events, _canceller) = harness.engine();
+    let mut next = harness.project.lock();
     assert_eq!(pin_newest_images(&engine.sites, &mut next.pins).await.unwrap(), [site()].into());
-    assert_ne!(next.pins.images[&site()].id, FORMER);
-    camp.project.change(|lock| *lock = next);
-    let desired = camp.desired();
+    assert_ne!(next.pins.images[&site()].id, OLDER_IMAGE);
+    harness.project.change(|lock| *lock = next);
+    let desired = harness.desired();
     let observed = engine.observe(&desired).await;
-    camp.project.change(|lock| replace_others(&mut lock.state, &desired, &observed, desired.nodes.keys()));
-    replaces(&camp, &["agents-1", "edges-1", "masters-1", "masters-2", "masters-3"]).await;
-    destroyed(&camp, &before).await;
+    harness
+        .project
+        .change(|lock| update_replacement_marks(&mut lock.state, &desired, &observed, desired.nodes.keys()));
+    assert_apply_replaces(&harness, &["agents-1", "edges-1", "masters-1", "masters-2", "masters-3"]).await;
+    assert_destroy_restores_account(&harness, &before).await;
 }

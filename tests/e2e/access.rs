@@ -14,7 +14,7 @@ use castrum_model::network::AGENT_PORT;
 use castrum_model::trust::{node_dns, role_dns};
 use serde_json::{Value, json};
 
-use crate::world::{Running, World, until};
+use crate::world::{RunningProcess, TestCluster, poll_until};
 
 const LIMIT: Duration = Duration::from_mins(3);
 const SSH: u16 = 22;
@@ -28,7 +28,7 @@ const SWARM_GOSSIP: u16 = 7946;
 const VXLAN: u16 = 4789;
 
 /// Tries every listening port of every node, and the node agent's routes, with a public agent's keys from its network namespace.
-pub fn assert_agent_key_opens_only_its_own_api(world: &World) {
+pub fn assert_agent_key_opens_only_its_own_api(world: &TestCluster) {
     let nodes = Node::all(world);
     let (master, agent) = (first(&nodes, Role::Master), first(&nodes, Role::PublicAgent));
     let ports = listening_ports(world, &nodes);
@@ -52,7 +52,7 @@ pub fn assert_agent_key_opens_only_its_own_api(world: &World) {
             "GET /v1/host-keys",
             "PUT /v1/manifests",
             "PUT /v1/joins",
-            "GET /v1/fact/swarm/manager-token",
+            "GET /v1/output/swarm/manager-token",
         ];
         forbidden.extend(calls.map(|call| node.request(AGENT_PORT, call)));
         forbidden.push(master.request(AGENT_PORT, &format!("PUT /v1/leave/{}", node.name)));
@@ -64,15 +64,15 @@ pub fn assert_agent_key_opens_only_its_own_api(world: &World) {
         }
     }
     assert_outcome(&client, &forbidden, "403");
-    let own = [format!("GET /v1/manifest/{}", agent.name), "GET /v1/fact/swarm/worker-token".to_owned()];
+    let own = [format!("GET /v1/manifest/{}", agent.name), "GET /v1/output/swarm/worker-token".to_owned()];
     assert_outcome(&client, &own.map(|call| master.request(AGENT_PORT, &call)), "200");
     assert_cannot_serve_as(agent, master);
 }
 
 /// Issues an admin certificate, and uses it on the router and on every other listening port.
-pub fn assert_admin_certificate_opens_the_router(world: &World) {
-    let issue = |words: &[&str]| {
-        let ran = world.start(&[&["admin-cert", "--user", "alice"], words].concat()).wait(LIMIT);
+pub fn assert_admin_certificate_opens_the_router(world: &TestCluster) {
+    let issue = |args: &[&str]| {
+        let ran = world.start(&[&["admin-cert", "--user", "alice"], args].concat()).wait(LIMIT);
         assert_eq!(ran.code, 0, "{}", ran.tail());
         ran
     };
@@ -85,7 +85,7 @@ pub fn assert_admin_certificate_opens_the_router(world: &World) {
     let line = ran.stderr.lines().find(|line| line.trim().starts_with("curl ")).expect("a curl command");
     let mut curl = Command::new("sh");
     curl.args(["-c", line]).current_dir(world.dir()).env("no_proxy", "*");
-    let health = Running::start(curl, world.dir()).wait(LIMIT);
+    let health = RunningProcess::start(curl, world.dir()).wait(LIMIT);
     assert!(health.stdout.contains(r#""status":"ok""#), "{line}\n{}", health.tail());
 
     let (nodes, admin) = (Node::all(world), client("admin"));
@@ -95,7 +95,7 @@ pub fn assert_admin_certificate_opens_the_router(world: &World) {
     let calls =
         ["GET /", "GET /docker/services", "GET /etcd/health", "GET /prometheus/api/v1/query?query=up"];
     assert_outcome(&admin, &calls.map(|call| master.request(ROUTER, call)), "200");
-    until(LIMIT, "the router to reject an expired certificate", || {
+    poll_until(LIMIT, "the router to reject an expired certificate", || {
         let outcomes = client("expired").send(&[master.request(ROUTER, "GET /health")]);
         if outcomes == ["rejected"] { Ok(()) } else { Err(outcomes.concat()) }
     });
@@ -149,11 +149,11 @@ fn assert_cannot_serve_as(agent: &Node, master: &Node) {
 }
 
 /// One request for each TCP port that a node listens on. No certificate applies to UDP, so only the swarm may listen there.
-fn listening_ports<'a>(world: &World, nodes: &'a [Node]) -> Vec<Request<'a>> {
+fn listening_ports<'a>(world: &TestCluster, nodes: &'a [Node]) -> Vec<Request<'a>> {
     let mut requests = Vec::new();
     for node in nodes {
         let (mut all, mut exposed) = (BTreeSet::new(), BTreeSet::new());
-        for line in world.inside(&node.name, "ss --no-header --listening --numeric --tcp --udp").lines() {
+        for line in world.exec(&node.name, "ss --no-header --listening --numeric --tcp --udp").lines() {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let (address, port) = fields[4].rsplit_once(':').expect("a local address");
             let port: u16 = port.parse().expect("a port");
@@ -187,9 +187,9 @@ struct Node {
 }
 
 impl Node {
-    fn all(world: &World) -> Vec<Self> {
+    fn all(world: &TestCluster) -> Vec<Self> {
         let nodes = world.machines().into_iter().map(|(name, (address, _))| {
-            let boot = world.inside(&name, &format!("cat {BOOT_FILE}"));
+            let boot = world.exec(&name, &format!("cat {BOOT_FILE}"));
             let boot: BootConfig = serde_json::from_str(&boot).expect("a boot config");
             Self { role: boot.role, address, root: world.root(&name), name }
         });

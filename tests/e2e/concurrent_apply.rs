@@ -1,56 +1,57 @@
-//! Two people at once: one wins, or both end well, and nothing is ever made twice.
+//! Tests two concurrent `apply` runs. Either one is locked out or both succeed, and no resource is created
+//! twice.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use crate::killed::kill_when;
-use crate::world::{APPLY, Running, SMALL, World, is};
+use crate::world::{APPLY_TIMEOUT, RunningProcess, SMALL, TestCluster, is_event};
 
-/// The exit code of whoever comes second.
+/// Exit code of a run that finds the cluster locked.
 const LOCKED: i32 = 12;
 
 #[test]
-fn two_applies_in_one_folder_make_one_cluster() {
-    let world = World::new("twice", SMALL, "");
+fn concurrent_applies_in_one_directory_create_one_cluster() {
+    let world = TestCluster::new("twice", SMALL, "");
     let both = [world.start(&["apply", "--yes"]), world.start(&["apply", "--yes"])];
-    let ended = both.map(|apply| apply.wait(APPLY));
+    let ended = both.map(|apply| apply.wait(APPLY_TIMEOUT));
     let mut codes = [ended[0].code, ended[1].code];
     codes.sort_unstable();
     assert!(codes == [0, LOCKED] || codes == [0, 0], "{}\n{}", ended[0].tail(), ended[1].tail());
-    all_is_there_once(&world);
-    world.destroy_well();
+    assert_converged_without_duplicates(&world);
+    world.destroy_ok();
 }
 
 #[test]
-fn two_copies_of_a_folder_make_one_cluster() {
-    let world = World::new("copies", SMALL, "");
-    // The lock file and the keyring are there, and no machine yet.
-    kill_when(&world, "it has begun", |event| is(event, "run-started"));
+fn concurrent_applies_in_copied_directories_create_one_cluster() {
+    let world = TestCluster::new("copies", SMALL, "");
+    // Leaves a lock file and a keyring, but no machines.
+    kill_when(&world, "the run has started", |event| is_event(event, "run-started"));
     let copy = world.dir().join("copy");
-    fs::create_dir_all(copy.join(".castrum")).expect("a folder");
+    fs::create_dir_all(copy.join(".castrum")).expect("a directory");
     for file in ["cluster.yaml", "castrum.lock", ".castrum/keyring"] {
         fs::copy(world.dir().join(file), copy.join(file)).expect("a copy");
     }
     let both = [apply_in(&world, world.dir()), apply_in(&world, &copy)];
-    let ended = both.map(|apply| apply.wait(APPLY));
+    let ended = both.map(|apply| apply.wait(APPLY_TIMEOUT));
     for ran in &ended {
         assert_eq!(ran.code, 0, "{}\n{}", ended[0].tail(), ended[1].tail());
     }
-    all_is_there_once(&world);
-    world.destroy_well();
+    assert_converged_without_duplicates(&world);
+    world.destroy_ok();
 }
 
-fn apply_in(world: &World, dir: &Path) -> Running {
+fn apply_in(world: &TestCluster, dir: &Path) -> RunningProcess {
     let mut command = world.castrum_in(dir);
     command.args(["apply", "--yes"]);
-    Running::start(command, world.dir())
+    RunningProcess::start(command, world.dir())
 }
 
-fn all_is_there_once(world: &World) {
+fn assert_converged_without_duplicates(world: &TestCluster) {
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
     world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
-    world.assert_nothing_double();
-    world.apply_well();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "there was something left to do");
+    world.assert_no_duplicates();
+    world.apply_ok();
+    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
 }

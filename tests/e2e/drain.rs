@@ -1,4 +1,5 @@
-//! A service is asked without a break while every engine is restarted: agents send their workload away first, also on the way back.
+//! Sends continuous requests to a service while every Docker engine restarts. Agents must be drained first,
+//! also during a rollback.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -7,45 +8,45 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::full::work_is_done;
-use crate::world::{APPLY, World};
+use crate::full::assert_workload_runs;
+use crate::world::{APPLY_TIMEOUT, TestCluster};
 
 const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 2)];
-/// How long an answer may take.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// The longest time without an answer: a name leads to where a task was for a second after it went, and a way in that has just
-/// begun again knows no tasks for some more.
-const GAP: Duration = Duration::from_secs(20);
-/// So many questions are answered in a second of the change alone.
-const LEAST: u32 = 20;
-/// Between two questions.
+/// Timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest acceptable outage. DNS points to a stopped task for a second, and a restarted edge proxy needs
+/// several more to discover tasks.
+const MAX_OUTAGE: Duration = Duration::from_secs(20);
+/// Minimum number of successful requests. One second of probing yields this many.
+const MIN_RESPONSES: u32 = 20;
+/// Delay between requests.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What came of asking.
+/// Results of probing the service.
 #[derive(Debug, Default)]
-struct Told {
+struct ProbeStats {
     answered: u32,
-    lost: u32,
-    longest: Duration,
+    failed: u32,
+    longest_outage: Duration,
 }
 
 #[test]
-fn a_service_answers_while_every_engine_that_may_run_it_is_restarted() {
-    let world = World::new("drain", GROUPS, "rollout: { minReady: 3s }\n");
-    eprintln!("made in {:?}", world.apply_well().took);
-    work_is_done(&world);
+fn service_stays_available_while_all_docker_engines_restart() {
+    let world = TestCluster::new("drain", GROUPS, "rollout: { minReady: 3s }\n");
+    eprintln!("created in {:?}", world.apply_ok().took);
+    assert_workload_runs(&world);
     let before = world.units();
     world.edit("{ name: swarm }", "{ name: swarm, settings: { docker: { addressPool: 172.27.0.0/17 } } }");
 
     let edges = ["public-1", "public-2"].map(|node| address(&world, node));
-    let (over, asking) = ask_on(edges);
-    a_batch_goes_back(&world);
-    let changed = world.start(&["apply", "--yes", "--retry"]).wait(APPLY);
+    let (stop, prober) = start_probing(edges);
+    assert_batch_rolls_back(&world);
+    let changed = world.start(&["apply", "--yes", "--retry"]).wait(APPLY_TIMEOUT);
     assert_eq!(changed.code, 0, "{}", changed.tail());
-    over.store(true, Ordering::Relaxed);
-    let told = asking.join().expect("it asks to the end");
-    eprintln!("changed in {:?}; {told:?}", changed.took);
+    stop.store(true, Ordering::Relaxed);
+    let stats = prober.join().expect("the probe thread does not panic");
+    eprintln!("changed in {:?}; {stats:?}", changed.took);
 
     let after = world.units();
     for node in world.nodes() {
@@ -53,7 +54,7 @@ fn a_service_answers_while_every_engine_that_may_run_it_is_restarted() {
         assert_ne!(before[&unit], after[&unit], "the engine of {node} was not restarted");
     }
     for agent in ["agents-1", "agents-2"] {
-        let log = world.on(agent, "sudo journalctl -u castrum-agent --no-pager -o cat");
+        let log = world.ssh(agent, "sudo journalctl -u castrum-agent --no-pager -o cat");
         assert!(log.contains("count=0") && log.contains("workload"), "{agent} was not drained\n{log}");
     }
     let active = world.swarm_members("masters-1", "{{.Hostname}} {{.Availability}}");
@@ -61,68 +62,74 @@ fn a_service_answers_while_every_engine_that_may_run_it_is_restarted() {
         !active.iter().any(|line| !line.starts_with("masters-") && !line.ends_with("Active")),
         "{active:?}"
     );
-    // The faster the change, the fewer the questions: what counts is how long nobody answered.
-    assert!(told.answered > LEAST && told.longest < GAP, "{told:?}");
-    world.apply_well();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "an apply after it did something");
-    world.destroy_well();
+    // The request count depends on how fast the rollout is, so the main criterion is the longest outage.
+    assert!(stats.answered > MIN_RESPONSES && stats.longest_outage < MAX_OUTAGE, "{stats:?}");
+    world.apply_ok();
+    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.destroy_ok();
 }
 
-/// The engine of the public canary does not start with the change; the private one, which got it at the same time, is well with it.
-fn a_batch_goes_back(world: &World) {
-    let (config, odd) =
+/// Makes Docker fail with the new setting on the public canary. The private agent in the same batch is
+/// healthy, but must roll back too.
+fn assert_batch_rolls_back(world: &TestCluster) {
+    let (config, drop_in_dir) =
         ("/opt/castrum/active/docker/config/daemon.json", "/run/systemd/system/castrum-docker.service.d");
     let refuses = format!("[Service]\\nExecStartPre=grep -q 172.27.0.0/16 {config}\\n");
-    world.on("public-1", &format!("sudo mkdir {odd} && printf '{refuses}' | sudo tee {odd}/odd.conf"));
-    world.on("public-1", "sudo systemctl daemon-reload");
-    let sets = || {
+    world.ssh(
+        "public-1",
+        &format!("sudo mkdir {drop_in_dir} && printf '{refuses}' | sudo tee {drop_in_dir}/odd.conf"),
+    );
+    world.ssh("public-1", "sudo systemctl daemon-reload");
+    let active_releases = || {
         ["agents-1", "agents-2", "public-1", "public-2"]
-            .map(|node| world.inside(node, "readlink /opt/castrum/active"))
+            .map(|node| world.exec(node, "readlink /opt/castrum/active"))
     };
     let engine = ("agents-1".to_owned(), "castrum-docker.service".to_owned());
-    let (before, started) = (sets(), world.units().remove(&engine));
+    let (before, started) = (active_releases(), world.units().remove(&engine));
     let ran = world.apply();
-    eprintln!("went back in {:?}", ran.took);
-    assert!(ran.code == 23 && ran.stderr.contains("told to go back as well: agents-1"), "{}", ran.tail());
-    assert_eq!(sets(), before, "each has the very set of before");
+    eprintln!("rolled back in {:?}", ran.took);
+    let expected = "also rolled back, as part of the same batch: agents-1";
+    assert!(ran.code == 23 && ran.stderr.contains(expected), "{}", ran.tail());
+    assert_eq!(active_releases(), before, "every node should be back on its previous release");
     assert_ne!(world.units().remove(&engine), started);
-    world.on("public-1", &format!("sudo rm -r {odd} && sudo systemctl daemon-reload"));
+    world.ssh("public-1", &format!("sudo rm -r {drop_in_dir} && sudo systemctl daemon-reload"));
 }
 
-fn address(world: &World, node: &str) -> SocketAddr {
-    let shown = world.on(node, "hostname -I");
+fn address(world: &TestCluster, node: &str) -> SocketAddr {
+    let shown = world.ssh(node, "hostname -I");
     let first = shown.split_whitespace().next().expect("an address");
     SocketAddr::new(first.parse().expect("an address"), 80)
 }
 
-/// Asks until it is over, as somebody behind a balancer: who gets no answer at one way in asks at the other.
-fn ask_on(edges: [SocketAddr; 2]) -> (Arc<AtomicBool>, JoinHandle<Told>) {
-    let over = Arc::new(AtomicBool::new(false));
-    let ends = Arc::clone(&over);
-    let asking = std::thread::spawn(move || {
-        let (mut told, mut last) = (Told::default(), Instant::now());
-        while !ends.load(Ordering::Relaxed) {
+/// Probes the service in a thread until the returned flag is set. Like a load balancer, tries the second edge
+/// if the first fails.
+fn start_probing(edges: [SocketAddr; 2]) -> (Arc<AtomicBool>, JoinHandle<ProbeStats>) {
+    let stop = Arc::new(AtomicBool::new(false));
+    let stop_flag = Arc::clone(&stop);
+    let prober = std::thread::spawn(move || {
+        let (mut stats, mut last) = (ProbeStats::default(), Instant::now());
+        while !stop_flag.load(Ordering::Relaxed) {
             if edges.iter().any(|edge| answers(*edge)) {
-                (told.answered, told.longest, last) =
-                    (told.answered + 1, told.longest.max(last.elapsed()), Instant::now());
+                (stats.answered, stats.longest_outage, last) =
+                    (stats.answered + 1, stats.longest_outage.max(last.elapsed()), Instant::now());
             } else {
-                told.lost += 1;
+                stats.failed += 1;
             }
             std::thread::sleep(PAUSE);
         }
-        told.longest = told.longest.max(last.elapsed());
-        told
+        stats.longest_outage = stats.longest_outage.max(last.elapsed());
+        stats
     });
-    (over, asking)
+    (stop, prober)
 }
 
 fn answers(edge: SocketAddr) -> bool {
-    ask(edge).is_ok_and(|answer| answer.contains(" 200 ") && answer.contains("hello from "))
+    http_get(edge).is_ok_and(|answer| answer.contains(" 200 ") && answer.contains("hello from "))
 }
 
-fn ask(edge: SocketAddr) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&edge, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+fn http_get(edge: SocketAddr) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&edge, REQUEST_TIMEOUT)?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: hello.castrum.test\r\nConnection: close\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;

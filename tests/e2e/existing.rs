@@ -1,44 +1,47 @@
-//! A cluster on machines that somebody lends: it comes up, changes nothing when applied again, and gives them back as
-//! they were.
+//! Tests a cluster on existing hosts: it comes up, a second `apply` changes nothing, and `destroy` restores
+//! the hosts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::world::{Ground, SMALL, World, until};
+use crate::world::{ExistingHosts, SMALL, TestCluster, poll_until};
 
-const COMMAND: Duration = Duration::from_mins(2);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
 
 #[test]
-fn machines_that_exist_become_a_cluster_and_are_given_back_as_they_were() {
-    let (world, ground) = World::on_ground("existing", SMALL);
+fn existing_hosts_form_a_cluster_and_destroy_restores_them() {
+    let (world, hosts) = TestCluster::on_existing_hosts("existing", SMALL);
     let machines = 1..=world.nodes().len();
-    let before: Vec<_> = machines.clone().map(|number| settled(&ground, number)).collect();
+    let before: Vec<_> = machines.clone().map(|number| stable_inventory(&hosts, number)).collect();
 
     world.edit("stack:", "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\nstack:");
-    let made = world.apply_well();
+    let made = world.apply_ok();
     println!("healthy after {:?}", made.took);
     let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
-    assert!(ground.inside(1, "cat /etc/castrum/owner").contains(world.id().as_str()));
+    assert!(hosts.exec(1, "cat /etc/castrum/owner").contains(world.id().as_str()));
 
-    world.apply_well();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "there was something left to do");
+    world.apply_ok();
+    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
 
-    let status = world.start(&["status", "-o", "json"]).wait(COMMAND);
+    let status = world.start(&["status", "-o", "json"]).wait(COMMAND_TIMEOUT);
     assert_eq!(status.code, 0, "{}", status.tail());
-    let told: serde_json::Value = serde_json::from_str(&status.stdout).expect("JSON");
+    let output: serde_json::Value = serde_json::from_str(&status.stdout).expect("JSON");
     for node in nodes {
-        assert!(status.stdout.contains(node), "{told:#}");
+        assert!(status.stdout.contains(node), "{output:#}");
     }
 
     for number in machines.clone() {
-        ground.keep_tables(number);
-        assert!(ground.rules(number).iter().any(|rule| rule.contains("docker0")), "the tool sees nothing");
+        hosts.save_iptables_binary(number);
+        assert!(
+            hosts.firewall_rules(number).iter().any(|rule| rule.contains("docker0")),
+            "no Docker firewall rules were found"
+        );
     }
-    take_back(&world, &ground);
-    world.destroy_well();
+    assert_removed_host_is_released(&world, &hosts);
+    world.destroy_ok();
     for (number, before) in machines.zip(before) {
-        let after = settled(&ground, number);
-        let rules = ground.rules(number);
+        let after = stable_inventory(&hosts, number);
+        let rules = hosts.firewall_rules(number);
         assert!(
             rules.iter().all(|rule| !rule.starts_with("-A") && !rule.contains("DROP")),
             "rack-{number}: {rules:#?}"
@@ -48,28 +51,28 @@ fn machines_that_exist_become_a_cluster_and_are_given_back_as_they_were() {
             .map(|fact| format!("- {fact}"))
             .chain(after.difference(&before).map(|fact| format!("+ {fact}")))
             .collect();
-        assert!(differences.is_empty(), "rack-{number} is another: {differences:#?}");
+        assert!(differences.is_empty(), "rack-{number} was not restored: {differences:#?}");
     }
 }
 
-/// Takes the machine of the private agent off the list: it is given back, and nobody else is touched.
-fn take_back(world: &World, ground: &Ground) {
+/// Removes the private agent's host from the blueprint. Only that host may be released.
+fn assert_removed_host_is_released(world: &TestCluster, hosts: &ExistingHosts) {
     let declared = std::fs::read_to_string(world.blueprint()).expect("a blueprint");
     let fewer: String =
         declared.split_inclusive('\n').filter(|line| !line.starts_with("  agents:")).collect();
     assert_ne!(fewer, declared);
     std::fs::write(world.blueprint(), fewer).expect("written");
-    world.apply_well();
-    let owners = [1, 2, 3].map(|number| ground.inside(number, "cat /etc/castrum/owner 2>/dev/null || true"));
+    world.apply_ok();
+    let owners = [1, 2, 3].map(|number| hosts.exec(number, "cat /etc/castrum/owner 2>/dev/null || true"));
     assert_eq!(owners.map(|owner| owner.is_empty()), [false, true, false]);
 }
 
-/// Looks until two looks are alike: services that somebody called for a moment end by themselves.
-fn settled(ground: &Ground, number: usize) -> BTreeSet<String> {
-    let mut last = ground.inventory(number);
-    until(Duration::from_mins(2), "a machine at rest", || {
+/// Takes inventories until two in a row match, because on-demand services need a moment to exit.
+fn stable_inventory(hosts: &ExistingHosts, number: usize) -> BTreeSet<String> {
+    let mut last = hosts.inventory(number);
+    poll_until(Duration::from_mins(2), "the host's inventory to stabilize", || {
         std::thread::sleep(Duration::from_secs(1));
-        let now = ground.inventory(number);
+        let now = hosts.inventory(number);
         let changed = format!("{:?}", now.symmetric_difference(&last).collect::<Vec<_>>());
         let same = now == last;
         last = now;

@@ -1,67 +1,70 @@
-//! Certificates of the swarm's own: how long they last, and that they have ended, as after years without power.
+//! Helpers that check the lifetime of the swarm's own certificates and expire them, as after years without
+//! power.
 
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use castrum_model::wire::HeardStatus;
+use castrum_model::wire::ReceivedStatus;
 
 use crate::faults::FAKE_TIME;
-use crate::world::{World, until, whether};
+use crate::world::{TestCluster, ok_if, poll_until};
 
-const SOON: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Every engine has a certificate for more than nine years, also the one that founded the swarm.
-pub(crate) fn certificates_last(world: &World) {
-    let lasts = |node: &String| host(world, LASTS, node).status.success();
-    until(SOON, "certificates of the swarm that last", || whether(world.nodes().iter().all(lasts)));
+/// Waits until every Docker engine, including the bootstrap node's, has a certificate valid for nine more
+/// years.
+pub(crate) fn await_long_lived_swarm_certificates(world: &TestCluster) {
+    let lasts = |node: &String| run_on_host(world, CHECK_VALIDITY, node).status.success();
+    poll_until(TIMEOUT, "long-lived swarm certificates", || ok_if(world.nodes().iter().all(lasts)));
 }
 
-/// From now on no engine takes its own.
-pub(crate) fn certificates_end(world: &World) {
-    // Nobody is about to be given another one then.
-    certificates_last(world);
+/// Replaces every Docker engine's swarm certificate with an expired one.
+pub(crate) fn expire_swarm_certificates(world: &TestCluster) {
+    // Waits first, so that no pending renewal overwrites the expired certificate.
+    await_long_lived_swarm_certificates(world);
     for node in world.nodes() {
-        let ran = host(world, ENDED, node);
+        let ran = run_on_host(world, EXPIRE_CERTIFICATE, node);
         assert!(ran.status.success(), "{ran:?}");
-        world.inside(node, "systemctl restart --no-block castrum-docker.service");
+        world.exec(node, "systemctl restart --no-block castrum-docker.service");
     }
-    until(SOON, "everybody to say so", || {
+    poll_until(TIMEOUT, "every node to report an expired certificate", || {
         let statuses = world.statuses();
-        let says = |node: &String| {
-            statuses.get(node).is_some_and(|heard| says_of_its_swarm(heard, "not valid after"))
+        let reports_expiry = |node: &String| {
+            statuses.get(node).is_some_and(|heartbeat| swarm_note_contains(heartbeat, "not valid after"))
         };
-        whether(world.nodes().iter().all(says))
+        ok_if(world.nodes().iter().all(reports_expiry))
     });
 }
 
-/// Whether a node says something of its part in the swarm with these words in it.
-pub(crate) fn says_of_its_swarm(heard: &HeardStatus, words: &str) -> bool {
-    let swarm = heard.status.components.get("swarm");
-    swarm.and_then(|swarm| swarm.note.as_ref()).is_some_and(|note| note.contains(words))
+/// Whether the note of the node's `swarm` component contains `text`.
+pub(crate) fn swarm_note_contains(heartbeat: &ReceivedStatus, text: &str) -> bool {
+    let swarm = heartbeat.status.components.get("swarm");
+    swarm.and_then(|swarm| swarm.note.as_ref()).is_some_and(|note| note.contains(text))
 }
 
-/// Runs a script on this machine in the project folder, with the root of a node as `$1` and what gives programs another time as `$0`.
-fn host(world: &World, script: &str, node: &str) -> Output {
+/// Runs a script on the host in the project directory. `$0` is the path of libfaketime, and `$1` is the
+/// node's root directory.
+fn run_on_host(world: &TestCluster, script: &str, node: &str) -> Output {
     let root = world.root(node);
-    let words: [&Path; 2] = [Path::new(FAKE_TIME), &root];
+    let args: [&Path; 2] = [Path::new(FAKE_TIME), &root];
     Command::new("sh")
         .args(["-euc", script])
-        .args(words)
+        .args(args)
         .current_dir(world.dir())
         .output()
         .expect("`sh` starts")
 }
 
-const LASTS: &str = "openssl x509 -noout -checkend 284000000 \
+const CHECK_VALIDITY: &str = "openssl x509 -noout -checkend 284000000 \
     -in $1/var/lib/castrum/docker/swarm/certificates/swarm-node.crt";
 
-/// Puts a certificate that ended long ago in the place of an engine's own, for the same key and member. An engine looks at the
-/// time before it asks who has signed.
-const ENDED: &str = "
+/// Replaces a Docker engine's certificate with an expired, self-signed one for the same key and member.
+/// Docker checks expiry before the signature.
+const EXPIRE_CERTIFICATE: &str = "
 own=$1/var/lib/castrum/docker/swarm/certificates/swarm-node
-# What is said beside the key is none of its.
+# Strip the PEM headers, which OpenSSL cannot parse.
 grep -v : $own.key | grep . >node.key
-LD_PRELOAD=$0 FAKETIME=-200d openssl x509 -in $own.crt -signkey node.key -days 90 -out ended.crt
-cat ended.crt >$own.crt
+LD_PRELOAD=$0 FAKETIME=-200d openssl x509 -in $own.crt -signkey node.key -days 90 -out expired.crt
+cat expired.crt >$own.crt
 ";

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::world::{Ground, Ran, World, until, whether};
+use crate::world::{ExistingHosts, RunOutput, TestCluster, ok_if, poll_until};
 
 const TIMEOUT: Duration = Duration::from_mins(10);
 const AGENT: &str = "agents-1";
@@ -29,16 +29,16 @@ while True:
 "#;
 
 /// The agent has started a real container, and the check has left nothing behind.
-pub fn assert_container_check_passes(world: &World) {
+pub fn assert_container_check_passes(world: &TestCluster) {
     await_container_check(world, "ok", "a container started");
-    until(TIMEOUT, "the check to clean up", || {
+    poll_until(TIMEOUT, "the check to clean up", || {
         let all = as_root(world, &format!("{DOCKER} ps --all; {DOCKER} images --all"));
         if all.contains("castrum/check") { Err(all) } else { Ok(()) }
     });
 }
 
 /// Containers resolve an outside name through the resolver in the host's `/etc/resolv.conf`.
-pub fn assert_containers_use_host_resolvers(world: &World) {
+pub fn assert_containers_use_host_resolvers(world: &TestCluster) {
     as_root(
         world,
         &format!("cp /etc/resolv.conf /run/resolv.conf.saved; echo nameserver {HOST_DNS} >/etc/resolv.conf"),
@@ -48,7 +48,7 @@ pub fn assert_containers_use_host_resolvers(world: &World) {
 }
 
 /// `apply` (whose result is `ran`), `status` and `explain wait` all show `cause` in the log of a crashed unit.
-pub fn assert_log_is_shown(world: &World, ran: &Ran, cause: &str) {
+pub fn assert_log_is_shown(world: &TestCluster, ran: &RunOutput, cause: &str) {
     for ran in [ran, &run(world, &["status"]), &run(world, &["explain", "wait"])] {
         let mut lines = ran.stdout.lines().chain(ran.stderr.lines());
         assert!(lines.any(|line| line.starts_with("  | ") && line.contains(cause)), "{}", ran.tail());
@@ -57,21 +57,22 @@ pub fn assert_log_is_shown(world: &World, ran: &Ran, cause: &str) {
 
 #[test]
 fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
-    let (world, ground) = World::on_ground("health", &[("masters", "master", 1), ("agents", "agent", 1)]);
+    let (world, hosts) =
+        TestCluster::on_existing_hosts("health", &[("masters", "master", 1), ("agents", "agent", 1)]);
     // Longer than this test waits for any command: only an early report ends a run in time.
     world.edit(
         "stack: { name: swarm }",
         "timeouts: { boot: 30m, ready: 30m, heartbeat: 5m }\nstack: { name: swarm }",
     );
-    refuses_a_host_with_docker(&world, &ground);
+    refuses_a_host_with_docker(&world, &hosts);
 
     // The agent is a minimal host with the stub resolver of systemd-resolved. Its node agent cannot read its state.
-    ground.inside(
+    hosts.exec(
         2,
         &format!(
             "rm /usr/lib/x86_64-linux-gnu/libdevmapper*; echo nameserver 127.0.0.53 >/etc/resolv.conf; \
          mkdir -p /run/systemd/resolve; echo nameserver {HOST_DNS} >/run/systemd/resolve/resolv.conf; \
-         mkdir -p /var/lib/castrum/ledger.json"
+         mkdir -p /var/lib/castrum/state.json"
         ),
     );
     // A valid duration that overflows in Prometheus, which then fails to start.
@@ -80,12 +81,12 @@ fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
     assert_eq!(ran.code, 21, "{}", ran.tail());
     let output = ran.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(
-        output.contains("the agent on agents-1 keeps crashing") && output.contains("ledger.json"),
+        output.contains("the agent on agents-1 keeps crashing") && output.contains("state.json"),
         "{output}"
     );
     assert_log_is_shown(&world, &ran, "duration out of range");
 
-    ground.inside(2, "rmdir /var/lib/castrum/ledger.json");
+    hosts.exec(2, "rmdir /var/lib/castrum/state.json");
     world.edit("999y", "7d");
     apply(&world, 0);
     assert_container_check_passes(&world);
@@ -102,11 +103,11 @@ fn conflicts_crashes_and_broken_containers_are_reported_with_their_cause() {
 
     world.edit("7d", "999y");
     assert_log_is_shown(&world, &apply(&world, 23), "duration out of range");
-    world.destroy_well();
+    world.destroy_ok();
 }
 
-fn refuses_a_host_with_docker(world: &World, ground: &Ground) {
-    ground.inside(
+fn refuses_a_host_with_docker(world: &TestCluster, hosts: &ExistingHosts) {
+    hosts.exec(
         2,
         r"cd /etc/systemd/system
         printf '[Socket]\nListenStream=/run/docker.sock\n[Install]\nWantedBy=sockets.target\n' >docker.socket
@@ -121,15 +122,15 @@ fn refuses_a_host_with_docker(world: &World, ground: &Ground) {
         assert!(output.contains(part), "{part}: {output}");
     }
     for machine in [1, 2] {
-        ground.inside(machine, "test ! -e /etc/castrum && test ! -e /opt/castrum");
+        hosts.exec(machine, "test ! -e /etc/castrum && test ! -e /opt/castrum");
     }
     run(world, &["destroy", "--yes"]);
-    ground.inside(2, "test -S /run/docker.sock && systemctl is-active docker.socket && ip link show docker0");
+    hosts.exec(2, "test -S /run/docker.sock && systemctl is-active docker.socket && ip link show docker0");
     // Follow the hint.
-    ground.inside(2, "systemctl disable --now docker.socket docker.service && ip link delete docker0");
+    hosts.exec(2, "systemctl disable --now docker.socket docker.service && ip link delete docker0");
 }
 
-fn a_broken_container_network_is_not_healthy(world: &World) {
+fn a_broken_container_network_is_not_healthy(world: &TestCluster) {
     let iptables = "usr=/opt/castrum/active/docker/store/usr; lib=$usr/lib/x86_64-linux-gnu; \
         LD_LIBRARY_PATH=$lib XTABLES_LIBDIR=$lib/xtables $usr/sbin/iptables";
     as_root(
@@ -139,10 +140,10 @@ fn a_broken_container_network_is_not_healthy(world: &World) {
     await_container_check(world, "critical", "containers have no network");
     assert_eq!(agent_status(world)["healthy"], false);
     as_root(world, &format!("{iptables} -D DOCKER-USER -i docker0 -j DROP"));
-    until(TIMEOUT, "a healthy agent", || whether(agent_status(world)["healthy"] == true));
+    poll_until(TIMEOUT, "a healthy agent", || ok_if(agent_status(world)["healthy"] == true));
 }
 
-fn assert_containers_resolve_through(world: &World, server: &str) {
+fn assert_containers_resolve_through(world: &TestCluster, server: &str) {
     // On a user-defined network, queries pass through Docker's embedded DNS server.
     as_root(world, &format!("{DOCKER} network create test-dns"));
     for network in ["bridge", "test-dns"] {
@@ -152,7 +153,7 @@ fn assert_containers_resolve_through(world: &World, server: &str) {
 }
 
 /// Runs a DNS server at `server`, and returns the address that a container on `network` gets for an outside name.
-fn resolve(world: &World, server: &str, network: &str) -> String {
+fn resolve(world: &TestCluster, server: &str, network: &str) -> String {
     let output = as_root(
         world,
         &format!(
@@ -168,22 +169,22 @@ fn resolve(world: &World, server: &str, network: &str) -> String {
     output.split_whitespace().next().unwrap_or_default().to_owned()
 }
 
-fn await_container_check(world: &World, verdict: &str, message: &str) {
-    until(TIMEOUT, "the container check", || {
+fn await_container_check(world: &TestCluster, verdict: &str, message: &str) {
+    poll_until(TIMEOUT, "the container check", || {
         let check = &agent_status(world)["status"]["components"]["docker"]["checks"]["container"];
-        let matches =
-            check["verdict"] == verdict && check["seen"].as_str().is_some_and(|seen| seen.contains(message));
+        let matches = check["verdict"] == verdict
+            && check["output"].as_str().is_some_and(|text| text.contains(message));
         if matches { Ok(()) } else { Err(check.to_string()) }
     });
 }
 
-fn agent_status(world: &World) -> Value {
+fn agent_status(world: &TestCluster) -> Value {
     let ran = run(world, &["status", "--node", AGENT, "-o", "json"]);
     serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}\n{}", ran.tail()))
 }
 
 /// Runs a shell script on the agent, and returns its output.
-fn as_root(world: &World, script: &str) -> String {
+fn as_root(world: &TestCluster, script: &str) -> String {
     let command = format!("sudo sh -ec '{}'", script.replace('\'', r"'\''"));
     let ran = run(world, &["node", "ssh", AGENT, "--", &command]);
     assert_eq!(ran.code, 0, "{script}\n{}", ran.tail());
@@ -191,12 +192,12 @@ fn as_root(world: &World, script: &str) -> String {
 }
 
 #[track_caller]
-fn apply(world: &World, code: i32) -> Ran {
+fn apply(world: &TestCluster, code: i32) -> RunOutput {
     let ran = run(world, &["apply", "--yes"]);
     assert_eq!(ran.code, code, "{}", ran.tail());
     ran
 }
 
-fn run(world: &World, words: &[&str]) -> Ran {
-    world.start(words).wait(TIMEOUT)
+fn run(world: &TestCluster, args: &[&str]) -> RunOutput {
+    world.start(args).wait(TIMEOUT)
 }

@@ -1,8 +1,8 @@
-//! Whole clusters of real nodes on this machine, made, hurt, healed and removed by the program that people use.
+//! End-to-end tests that run the real `castrum` binary against clusters of real nodes on this machine.
 //!
-//! Needs root and the built programs: `CASTRUM_BIN`, or `target/dist/castrum`, with `castrum-agent` beside it. Two clusters are
-//! there at once, however many the test runner would begin; what a killed run left is removed by the next. Tests begin in the order of
-//! their names: a long one at the end would run alone.
+//! They need root and the built binaries: `CASTRUM_BIN` or `target/dist/castrum`, with `castrum-agent` in the
+//! same directory. At most two clusters exist at once, whatever the number of test threads. Each run cleans
+//! up after killed earlier runs. Tests start in name order, so a long test that sorts last would run alone.
 
 mod access;
 mod agent_update;

@@ -1,11 +1,12 @@
-//! Masters come, are lost for good, get other machines, and go, while somebody writes to the quorum store without a pause; nothing of it is lost.
+//! Adds, loses, replaces and removes masters during continuous etcd writes. No acknowledged write may be
+//! lost.
 
 use std::time::Duration;
 
-use crate::world::{APPLY, World, until};
+use crate::world::{APPLY_TIMEOUT, TestCluster, poll_until};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
-/// A member whose machine is gone is expelled when it has been silent for so long.
+/// A member whose machine is gone is removed after this heartbeat timeout.
 const LIMITS: &str = "timeouts: { heartbeat: 10s }\n";
 const ETCDCTL: &str = "env ETCDCTL_API=3 /opt/castrum/active/etcd/store/usr/bin/etcdctl \
      --cacert /var/lib/castrum/pki/ca.crt --cert /var/lib/castrum/pki/node.crt --key /var/lib/castrum/pki/node.key \
@@ -13,100 +14,101 @@ const ETCDCTL: &str = "env ETCDCTL_API=3 /opt/castrum/active/etcd/store/usr/bin/
 const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";
 
 #[test]
-fn masters_come_are_lost_and_go_while_the_store_is_written_to() {
-    let world = World::new("members", GROUPS, LIMITS);
-    let made = world.apply_well();
-    let store = started(&world);
-    write_on(&world);
+fn master_membership_changes_lose_no_etcd_writes() {
+    let world = TestCluster::new("members", GROUPS, LIMITS);
+    let made = world.apply_ok();
+    let store = etcd_invocation_id(&world);
+    start_writer(&world);
 
-    masters(&world, 1, 3);
-    let grown = world.apply_well();
+    set_master_count(&world, 1, 3);
+    let grown = world.apply_ok();
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
     assert_eq!(managers(&world), 3);
-    world.leave_a_stray_manager();
-    who_leads_the_swarm_is_seen(&world);
+    world.create_stray_manager_entry();
+    assert_swarm_leader_is_reported(&world);
 
-    // Agents are made while the lost master is still to be expelled, one of them at the address that this one had.
+    // Agents are created before the lost master is removed from etcd, and one of them reuses that master's
+    // address.
     let before = world.address("masters-2");
-    world.lose(&["masters-2", "agents-1"]);
+    world.delete_machines(&["masters-2", "agents-1"]);
     world.edit("agents: { role: agent, count: 1 }", "agents: { role: agent, count: 2 }");
-    let replaced = world.apply_well();
+    let replaced = world.apply_ok();
     assert_ne!(world.address("masters-2"), before, "the new machine is at the address of the old one");
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
     assert_eq!(managers(&world), 3);
-    nothing_is_left_to_do(&world);
+    assert_converged(&world);
 
-    // One that is there goes to another machine, while it is written to as before.
+    // Replaces a healthy master while the writes continue.
     let identity = || world.docker("masters-3", "info --format '{{.Swarm.NodeID}}'");
     let before = identity();
-    let anew = world.start(&["node", "replace", "masters-3", "--yes"]).wait(APPLY);
-    assert_eq!(anew.code, 0, "{}", anew.tail());
-    assert_ne!(identity(), before, "it is the same machine");
+    let recreated = world.start(&["node", "replace", "masters-3", "--yes"]).wait(APPLY_TIMEOUT);
+    assert_eq!(recreated.code, 0, "{}", recreated.tail());
+    assert_ne!(identity(), before, "the machine was not replaced");
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
     assert_eq!(managers(&world), 3);
-    nothing_is_left_to_do(&world);
+    assert_converged(&world);
 
-    masters(&world, 3, 5);
-    let five = world.apply_well();
+    set_master_count(&world, 3, 5);
+    let five = world.apply_ok();
     assert_eq!((members(&world).len(), managers(&world)), (5, 5));
 
-    masters(&world, 5, 3);
-    let shrunk = world.apply_well();
+    set_master_count(&world, 5, 3);
+    let shrunk = world.apply_ok();
     assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
     assert_eq!(managers(&world), 3);
     assert_eq!(world.machines().len(), 5, "three masters and two agents");
-    assert_eq!(started(&world), store, "the store was restarted where it stayed");
-    nothing_is_lost(&world);
-    nothing_is_left_to_do(&world);
+    assert_eq!(etcd_invocation_id(&world), store, "etcd was restarted on a master that did not change");
+    assert_no_write_lost(&world);
+    assert_converged(&world);
     let growth = [("made", made), ("1 to 3", grown), ("3 to 5", five), ("5 to 3", shrunk)];
-    let losses = [("lost", replaced), ("replaced", anew)];
+    let losses = [("lost", replaced), ("replaced", recreated)];
     eprintln!(
         "{:?} {:?}",
-        growth.map(|(what, ran)| (what, ran.took)),
-        losses.map(|(what, ran)| (what, ran.took))
+        growth.map(|(label, ran)| (label, ran.took)),
+        losses.map(|(label, ran)| (label, ran.took))
     );
-    world.destroy_well();
+    world.destroy_ok();
 }
 
 #[test]
-fn masters_get_other_names_all_at_once_and_the_store_and_the_swarm_go_on() {
-    let world = World::new("renamed", &[("masters", "master", 3), ("agents", "agent", 1)], "");
-    world.apply_well();
-    world.on("masters-1", &format!("sudo {ETCDCTL} put kept yes"));
+fn renaming_the_master_group_preserves_etcd_and_the_swarm() {
+    let world = TestCluster::new("renamed", &[("masters", "master", 3), ("agents", "agent", 1)], "");
+    world.apply_ok();
+    world.ssh("masters-1", &format!("sudo {ETCDCTL} put kept yes"));
     let swarm = |node: &str| world.docker(node, "info --format '{{.Swarm.Cluster.ID}}'");
     let before = swarm("masters-1");
     world.edit(" masters:", " heads:");
-    let ran = world.apply_well();
+    let ran = world.apply_ok();
     eprintln!("renamed in {:?}", ran.took);
-    let kept = world.on("heads-2", &format!("sudo {ETCDCTL} get kept --print-value-only"));
-    assert_eq!((kept.trim(), swarm("heads-3")), ("yes", before));
+    let value = world.ssh("heads-2", &format!("sudo {ETCDCTL} get kept --print-value-only"));
+    assert_eq!((value.trim(), swarm("heads-3")), ("yes", before));
     assert_eq!(members_by(&world, "heads-1"), ["heads-1", "heads-2", "heads-3"]);
     assert_eq!(managers_by(&world, "heads-1"), 3);
     assert_eq!(world.machines().len(), 4, "three masters and an agent");
-    nothing_is_left_to_do(&world);
-    world.destroy_well();
+    assert_converged(&world);
+    world.destroy_ok();
 }
 
-/// Declares another number of masters.
-fn masters(world: &World, from: u32, to: u32) {
+/// Changes the number of masters in the blueprint.
+fn set_master_count(world: &TestCluster, from: u32, to: u32) {
     let line = |count: u32| format!("masters: {{ role: master, count: {count} }}");
     world.edit(&line(from), &line(to));
 }
 
-/// Writes on and on, and notes what was taken.
-fn write_on(world: &World) {
+/// Starts a background writer that records each write that etcd acknowledges.
+fn start_writer(world: &TestCluster) {
     let script = format!(
         "n=0; while [ ! -e /tmp/enough ]; do n=$((n+1)); \
          {ETCDCTL} put written/$n $n >/dev/null 2>&1 && echo $n >>/tmp/written; sleep 0.5; done"
     );
-    world.on("masters-1", &format!("sudo systemd-run --quiet --unit=writer sh -c {}", quoted(&script)));
+    world.ssh("masters-1", &format!("sudo systemd-run --quiet --unit=writer sh -c {}", quoted(&script)));
 }
 
 fn quoted(script: &str) -> String {
     format!("'{}'", script.replace('\'', r"'\''"))
 }
 
-fn nothing_is_lost(world: &World) {
+fn assert_no_write_lost(world: &TestCluster) {
     let check = format!(
         "sudo sh -c {}",
         quoted(&format!(
@@ -115,20 +117,20 @@ fn nothing_is_lost(world: &World) {
              wc -l </tmp/noted; comm -23 /tmp/noted /tmp/found | wc -l"
         ))
     );
-    let said = world.on("masters-1", &check);
-    let numbers: Vec<u64> = said.split_whitespace().map(|word| word.parse().expect("a number")).collect();
-    let [noted, lost] = numbers.as_slice() else { panic!("{said}") };
-    eprintln!("{noted} writes were taken while members changed, and {lost} are lost");
-    assert!(*noted > 20 && *lost == 0, "{said}");
+    let message = world.ssh("masters-1", &check);
+    let numbers: Vec<u64> = message.split_whitespace().map(|word| word.parse().expect("a number")).collect();
+    let [noted, lost] = numbers.as_slice() else { panic!("{message}") };
+    eprintln!("{noted} writes were acknowledged during the membership changes, and {lost} were lost");
+    assert!(*noted > 20 && *lost == 0, "{message}");
 }
 
-/// The names of those that have a vote, all of which have started.
-pub(crate) fn members(world: &World) -> Vec<String> {
+/// The names of the etcd members. Asserts that all are started and none is a learner.
+pub(crate) fn members(world: &TestCluster) -> Vec<String> {
     members_by(world, "masters-1")
 }
 
-fn members_by(world: &World, master: &str) -> Vec<String> {
-    let list = world.on(master, &format!("sudo {ETCDCTL} member list"));
+fn members_by(world: &TestCluster, master: &str) -> Vec<String> {
+    let list = world.ssh(master, &format!("sudo {ETCDCTL} member list"));
     let mut names = Vec::new();
     for line in list.lines() {
         let fields: Vec<&str> = line.split(", ").collect();
@@ -139,14 +141,14 @@ fn members_by(world: &World, master: &str) -> Vec<String> {
     names
 }
 
-/// How many managers the swarm has, all of which are reachable.
-pub(crate) fn managers(world: &World) -> usize {
+/// The number of swarm managers. Asserts that all are reachable.
+pub(crate) fn managers(world: &TestCluster) -> usize {
     managers_by(world, "masters-1")
 }
 
-fn managers_by(world: &World, master: &str) -> usize {
+fn managers_by(world: &TestCluster, master: &str) -> usize {
     let mut list = world.swarm_members(master, "{{.Hostname}} {{.ManagerStatus}}");
-    // An agent that has become a manager has a status, and is counted.
+    // An agent that was promoted to manager has a manager status, so it is counted.
     list.retain(|line| {
         !(line.starts_with("agents-") || line.starts_with("public-")) || line.trim().contains(' ')
     });
@@ -154,28 +156,32 @@ fn managers_by(world: &World, master: &str) -> usize {
     list.len()
 }
 
-/// A change leaves that one for last.
-fn who_leads_the_swarm_is_seen(world: &World) {
-    until(Duration::from_mins(2), "the leader of the swarm to be told", || {
+/// Asserts that node statuses identify the swarm leader, which rollouts update last.
+fn assert_swarm_leader_is_reported(world: &TestCluster) {
+    poll_until(Duration::from_mins(2), "the swarm leader to be reported", || {
         let list = format!("sudo {DOCKER} node ls --format '{{{{.Hostname}}}} {{{{.ManagerStatus}}}}'");
-        let list = world.on("masters-1", &list);
+        let list = world.ssh("masters-1", &list);
         let leads: Vec<&str> = list.lines().filter_map(|line| line.trim().strip_suffix(" Leader")).collect();
         let statuses = world.statuses();
-        let told = statuses.iter().filter(|(_, heard)| {
-            let swarm = heard.status.components.iter().find(|(name, _)| name.as_str() == "swarm");
-            swarm.is_some_and(|(_, status)| status.checks.values().any(|result| result.leads))
+        let reported = statuses.iter().filter(|(_, heartbeat)| {
+            let swarm = heartbeat.status.components.iter().find(|(name, _)| name.as_str() == "swarm");
+            swarm.is_some_and(|(_, status)| status.checks.values().any(|result| result.is_leader))
         });
-        let told: Vec<&str> = told.map(|(node, _)| node.as_str()).collect();
-        if leads.len() == 1 && told == leads { Ok(()) } else { Err(format!("{told:?}, and it is {leads:?}")) }
+        let reported: Vec<&str> = reported.map(|(node, _)| node.as_str()).collect();
+        if leads.len() == 1 && reported == leads {
+            Ok(())
+        } else {
+            Err(format!("reported {reported:?}, but the leader is {leads:?}"))
+        }
     });
 }
 
-fn nothing_is_left_to_do(world: &World) {
+fn assert_converged(world: &TestCluster) {
     let again = world.start(&["apply", "--yes"]).wait(Duration::from_mins(1));
     assert_eq!((again.code, world.journal().last_steps()), (0, Vec::<String>::new()), "{}", again.tail());
 }
 
-/// Which start of the store it is.
-fn started(world: &World) -> String {
-    world.on("masters-1", "systemctl show --property=InvocationID --value castrum-etcd.service")
+/// The systemd invocation ID of etcd on masters-1.
+fn etcd_invocation_id(world: &TestCluster) -> String {
+    world.ssh("masters-1", "systemctl show --property=InvocationID --value castrum-etcd.service")
 }

@@ -1,54 +1,59 @@
-//! Agents whose role changes get other machines for that, and go on with keys and changes afterwards.
+//! Changing an agent's role replaces its machine. Key rotation and `apply` must still work afterwards.
 
 use std::time::Duration;
 
-use crate::world::{APPLY, SMALL, World, until};
+use crate::world::{APPLY_TIMEOUT, SMALL, TestCluster, poll_until};
 
 /// The exit code of a safety guard.
 const REFUSED: i32 = 24;
 
 #[test]
-fn a_private_agent_and_a_public_one_change_their_roles() {
-    let world = World::new("roles", SMALL, "rollout: { minReady: 1s }\n");
-    world.apply_well();
-    assert_eq!(edge_of(&world, "public-1"), "ok");
+fn private_and_public_agents_swap_roles() {
+    let world = TestCluster::new("roles", SMALL, "rollout: { minReady: 1s }\n");
+    world.apply_ok();
+    assert_eq!(edge_status(&world, "public-1"), "ok");
     world.edit("public: { role: public-agent", "public: { role: agent");
     world.edit("agents: { role: agent", "agents: { role: public-agent");
-    let ran = world.apply_well();
+    let ran = world.apply_ok();
     eprintln!("the roles were changed in {:?}", ran.took);
     let steps = world.journal().last_steps();
     let at = |step: &str| steps.iter().position(|done| done == step).expect(step);
-    assert!(at("end replacement of agents-1") < at("cordon public-1"), "somebody serves: {steps:#?}");
-    until(Duration::from_mins(2), "the new public agent to answer", || match edge_of(&world, "agents-1") {
-        said if said == "ok" => Ok(()),
-        said => Err(said),
+    assert!(
+        at("end replacement of agents-1") < at("cordon public-1"),
+        "a public agent should be serving at all times: {steps:#?}"
+    );
+    poll_until(Duration::from_mins(2), "the new public agent to answer", || {
+        match edge_status(&world, "agents-1") {
+            message if message == "ok" => Ok(()),
+            message => Err(message),
+        }
     });
-    // The next certificates are for the roles that the nodes have by now.
-    a_rotation_under_way_refuses_a_second_and_is_finished_by_an_apply(&world);
-    world.apply_well();
-    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "there was something left to do");
-    world.destroy_well();
+    // The rotated certificates must carry the nodes' new roles.
+    assert_started_rotation_blocks_another_and_apply_finishes_it(&world);
+    world.apply_ok();
+    assert_eq!(world.journal().last_steps(), Vec::<String>::new(), "a second `apply` changed something");
+    world.destroy_ok();
 }
 
-fn a_rotation_under_way_refuses_a_second_and_is_finished_by_an_apply(world: &World) {
+fn assert_started_rotation_blocks_another_and_apply_finishes_it(world: &TestCluster) {
     world.trust().begin_rotation().expect("begun");
-    let ran = world.start(&["keys", "rotate", "--yes"]).wait(APPLY);
+    let ran = world.start(&["keys", "rotate", "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(ran.code, REFUSED, "{}", ran.tail());
     assert!(
-        ran.stderr.contains("under way already") && ran.stderr.contains("castrum apply"),
+        ran.stderr.contains("already in progress") && ran.stderr.contains("castrum apply"),
         "{}",
         ran.tail()
     );
-    world.apply_well();
+    world.apply_ok();
     let ended = world.trust().keys().expect("keys");
     assert_eq!((ended.authorities.len(), ended.rotated), (1, true));
 }
 
-/// What the way in for everybody says of itself on a node, as a master hears it.
-fn edge_of(world: &World, node: &str) -> String {
+/// The status that the edge proxy on `node` reports, queried from a master.
+fn edge_status(world: &TestCluster, node: &str) -> String {
     let url = format!("http://{}/.castrum/edge", world.address(node));
-    let ask = format!(
+    let script = format!(
         "import json, urllib.request as r; print(json.load(r.urlopen(\"{url}\", timeout=5))[\"status\"])"
     );
-    world.try_on("masters-1", &format!("python3 -c '{ask}'")).stdout.trim().to_owned()
+    world.try_ssh("masters-1", &format!("python3 -c '{script}'")).stdout.trim().to_owned()
 }

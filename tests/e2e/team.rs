@@ -1,16 +1,16 @@
-//! A cluster whose state lies in a bucket: after a disaster it takes the blueprint, the credentials and the passphrase, and
-//! nothing else of the machine that made it.
+//! Tests disaster recovery with state in S3. It needs only the blueprint, the credentials and the passphrase,
+//! and nothing else from the original workstation.
 
-#[path = "../../installer/cli/tests/state/peer.rs"]
-mod peer;
+#[path = "../../installer/cli/tests/state/s3.rs"]
+mod s3;
 
 use std::fs;
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::world::{APPLY, Ran, Running, World};
-use peer::Peer;
+use crate::world::{APPLY_TIMEOUT, RunOutput, RunningProcess, TestCluster};
+use s3::S3Emulator;
 
 const PAIR: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 const DOCKER: &str = "/opt/castrum/active/docker/store/usr/bin/docker";
@@ -18,42 +18,42 @@ const ETCDCTL: &str = "ETCDCTL_API=3 /opt/castrum/active/etcd/store/usr/bin/etcd
      --cacert /var/lib/castrum/pki/ca.crt --cert /var/lib/castrum/pki/node.crt --key /var/lib/castrum/pki/node.key \
      --endpoints https://127.0.0.1:2379";
 
-/// Somebody at a machine of their own.
-struct Person<'a> {
-    world: &'a World,
-    folder: PathBuf,
+/// A user with a separate checkout and configuration directory.
+struct Operator<'a> {
+    world: &'a TestCluster,
+    dir: PathBuf,
 }
 
-impl<'a> Person<'a> {
-    /// With a checkout of the blueprint in `folder`, and nothing beside it.
-    fn at(world: &'a World, folder: PathBuf) -> Self {
-        if folder != world.dir() {
-            fs::create_dir(&folder).expect("a folder");
-            fs::copy(world.blueprint(), folder.join("cluster.yaml")).expect("copied");
+impl<'a> Operator<'a> {
+    /// Creates a checkout in `dir` that contains only the blueprint.
+    fn new(world: &'a TestCluster, dir: PathBuf) -> Self {
+        if dir != world.dir() {
+            fs::create_dir(&dir).expect("a directory");
+            fs::copy(world.blueprint(), dir.join("cluster.yaml")).expect("copied");
         }
-        Self { world, folder }
+        Self { world, dir }
     }
 
-    fn begin(&self, words: &[&str]) -> Running {
-        let mut command = self.world.castrum_in(&self.folder);
+    fn spawn(&self, args: &[&str]) -> RunningProcess {
+        let mut command = self.world.castrum_in(&self.dir);
         command
-            .args(words)
-            .env("XDG_CONFIG_HOME", self.folder.join("config"))
-            .env("AWS_ACCESS_KEY_ID", "somebody")
+            .args(args)
+            .env("XDG_CONFIG_HOME", self.dir.join("config"))
+            .env("AWS_ACCESS_KEY_ID", "test-user")
             .env("AWS_SECRET_ACCESS_KEY", "whatever")
             .env("CASTRUM_KEYRING_PASSPHRASE", "of the whole team");
-        Running::start(command, &self.folder)
+        RunningProcess::start(command, &self.dir)
     }
 
     /// Runs a command that must end with `code`.
     #[track_caller]
-    fn run(&self, code: i32, words: &[&str]) -> Ran {
-        let ran = self.begin(words).wait(APPLY);
-        assert_eq!(ran.code, code, "{words:?}: {}", ran.tail());
+    fn run(&self, code: i32, args: &[&str]) -> RunOutput {
+        let ran = self.spawn(args).wait(APPLY_TIMEOUT);
+        assert_eq!(ran.code, code, "{args:?}: {}", ran.tail());
         ran
     }
 
-    /// The names of all backups that count, by component.
+    /// The names of all complete backups.
     fn backups(&self) -> Vec<String> {
         let listed: Value =
             serde_json::from_str(&self.run(0, &["backup", "list", "-o", "json"]).stdout).expect("JSON");
@@ -62,45 +62,46 @@ impl<'a> Person<'a> {
     }
 }
 
-/// How many pieces of backups lie in the bucket; all are sealed.
-fn pieces(peer: &Peer) -> usize {
-    let stored = peer.dump();
-    assert!(stored.values().all(|text| !text.contains("tenth")), "it is in the clear");
-    stored.keys().filter(|name| name.contains("/backup/") && !name.ends_with("/whole")).count()
+/// Counts the backup chunks in the bucket, and asserts that they are encrypted.
+fn backup_chunks(s3: &S3Emulator) -> usize {
+    let stored = s3.dump();
+    assert!(stored.values().all(|text| !text.contains("tenth")), "the bucket contains plaintext");
+    stored.keys().filter(|name| name.contains("/backup/") && !name.ends_with("/index")).count()
 }
 
 #[test]
-fn who_has_the_blueprint_and_nothing_else_brings_back_what_was_lost() {
-    let peer = Peer::start();
-    let place =
-        format!("url: \"s3://clusters/small\", endpoint: \"http://127.0.0.1:{}\", lease: 6s", peer.port);
-    let world = World::new("team", PAIR, &format!("state: {{ {place} }}\n"));
-    let ada = Person::at(&world, world.dir().to_owned());
+fn fresh_checkout_restores_a_lost_master_from_s3() {
+    let s3 = S3Emulator::start();
+    let backend =
+        format!("url: \"s3://clusters/small\", endpoint: \"http://127.0.0.1:{}\", lease: 6s", s3.port);
+    let world = TestCluster::new("team", PAIR, &format!("state: {{ {backend} }}\n"));
+    let ada = Operator::new(&world, world.dir().to_owned());
     ada.run(0, &["apply", "--yes"]);
-    world.inside("masters-1", &format!("{ETCDCTL} put legion tenth"));
-    world.inside("masters-1", &format!("{DOCKER} config create motto /etc/hostname"));
+    world.exec("masters-1", &format!("{ETCDCTL} put legion tenth"));
+    world.exec("masters-1", &format!("{DOCKER} config create motto /etc/hostname"));
 
-    // Killed when the first piece has been taken: that counts for nothing, and the next backup clears it away.
-    peer.ask("rule?part=/backup/&do=after");
-    let cut_off = ada.begin(&["backup"]);
-    peer.wait_for_one_kept_back();
+    // Kills the backup after its first chunk is uploaded. The partial backup is not listed, and the next
+    // backup deletes it.
+    s3.control("rule?part=/backup/&do=after");
+    let cut_off = ada.spawn(&["backup"]);
+    s3.wait_for_held_request();
     cut_off.kill();
-    peer.ask("open");
-    assert_eq!((pieces(&peer), ada.backups()), (1, vec![]));
+    s3.control("open");
+    assert_eq!((backup_chunks(&s3), ada.backups()), (1, vec![]));
     ada.run(0, &["backup"]);
     let backups = ada.backups();
-    assert_eq!((pieces(&peer), backups.len()), (2, 2), "{backups:?}");
+    assert_eq!((backup_chunks(&s3), backups.len()), (2, 2), "{backups:?}");
 
-    world.lose(&["masters-1"]);
-    let ben = Person::at(&world, world.dir().join("ben"));
+    world.delete_machines(&["masters-1"]);
+    let ben = Operator::new(&world, world.dir().join("ben"));
     assert_eq!(ben.backups(), backups);
     ben.run(24, &["apply", "--yes"]);
     let restored = ben.run(0, &["restore", &backups[0], &backups[1], "--yes"]);
     eprintln!("restored from the bucket after {:?}", restored.took);
-    let legion = world.inside("masters-1", &format!("{ETCDCTL} get --print-value-only legion"));
+    let legion = world.exec("masters-1", &format!("{ETCDCTL} get --print-value-only legion"));
     assert_eq!(legion.trim(), "tenth");
-    assert!(world.inside("masters-1", &format!("{DOCKER} config ls")).contains("motto"));
+    assert!(world.exec("masters-1", &format!("{DOCKER} config ls")).contains("motto"));
     ben.run(0, &["plan", "--detailed-exitcode"]);
-    assert!(peer.head()["lease"].is_null(), "given back");
+    assert!(s3.lease_json()["lease"].is_null(), "the lease should be released");
     ben.run(0, &["destroy", "--yes"]);
 }

@@ -1,4 +1,4 @@
-//! A machine that should not get in: it has the agent and a boot config, and asks a master to let it join.
+//! Simulates an unauthorized machine that has the node agent and a boot config, and asks a master to join.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,23 +7,23 @@ use std::time::Duration;
 
 use castrum_model::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
 use castrum_model::trust::node_dns;
-use castrum_model::wire::JoinAnswer;
+use castrum_model::wire::JoinResponse;
 
-use crate::world::{Running, World, catch, program, whether};
+use crate::world::{RunningProcess, TestCluster, castrum_binary, ok_if, poll_fast_until};
 
-/// Longer than any answer is held back.
-const ANSWERED: Duration = Duration::from_secs(50);
+/// Longer than a master ever delays its response to a join request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// One such machine, as a folder that is the root of its file system.
-pub struct Rogue<'w> {
-    world: &'w World,
+/// An unauthorized machine, simulated by a directory that serves as its root file system.
+pub struct RogueNode<'w> {
+    world: &'w TestCluster,
     root: PathBuf,
     name: String,
 }
 
-impl<'w> Rogue<'w> {
-    /// A machine that says that it is `boot.node`, with this token.
-    pub fn new(world: &'w World, name: &str, boot: &BootConfig, token: &str) -> Self {
+impl<'w> RogueNode<'w> {
+    /// Creates a machine that claims to be `boot.node` and presents `token`.
+    pub fn new(world: &'w TestCluster, name: &str, boot: &BootConfig, token: &str) -> Self {
         let root = world.dir().join(format!("rogue-{name}"));
         let rogue = Self { world, root, name: name.to_owned() };
         rogue.write(BOOT_FILE, &boot.to_text());
@@ -33,13 +33,13 @@ impl<'w> Rogue<'w> {
 
     fn write(&self, path: &str, text: &str) {
         let path = self.root.join(path.trim_start_matches('/'));
-        fs::create_dir_all(path.parent().expect("a folder")).expect("the folder");
+        fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
         fs::write(path, text).expect("a file");
     }
 
-    /// Asks the first master; the answer comes when some installer has decided.
-    pub fn ask(&self) -> Asked {
-        let mut agent = Command::new(program().with_file_name("castrum-agent"));
+    /// Sends a join request to the first master, which responds once a CLI run has decided on it.
+    pub fn request_join(&self) -> PendingJoin {
+        let mut agent = Command::new(castrum_binary().with_file_name("castrum-agent"));
         agent.arg("--root").arg(&self.root).args(["join", "prepare"]).stdin(Stdio::null());
         let request = agent.output().expect("the agent runs");
         assert!(request.status.success(), "{}", String::from_utf8_lossy(&request.stderr));
@@ -53,27 +53,28 @@ impl<'w> Rogue<'w> {
         curl.arg("--resolve").arg(format!("{host}:{port}:{}", self.world.address("masters-1")));
         curl.args(["--header", "Content-Type: application/json", "--data-binary"]);
         curl.arg(format!("@{}", body.display())).arg(format!("https://{host}:{port}/v1/join"));
-        Asked { name: self.name.clone(), curl: Running::start(curl, self.world.dir()) }
+        PendingJoin { name: self.name.clone(), curl: RunningProcess::start(curl, self.world.dir()) }
     }
 }
 
-/// A question under way.
-pub struct Asked {
+/// A join request that is waiting for its response.
+pub struct PendingJoin {
     name: String,
-    curl: Running,
+    curl: RunningProcess,
 }
 
-impl Asked {
-    /// Why it was refused by a run that heard of it; it must have been. The first may have looked before it asked.
-    pub fn refused(mut self, run: impl Fn()) -> String {
-        catch(ANSWERED, "an answer", || {
+impl PendingJoin {
+    /// Calls `run` until the request is answered, asserts that it was refused, and returns the reason. The
+    /// first run may start before the request arrives.
+    pub fn await_refusal(mut self, run: impl Fn()) -> String {
+        poll_fast_until(RESPONSE_TIMEOUT, "an answer", || {
             run();
-            whether(self.curl.has_ended())
+            ok_if(self.curl.has_ended())
         });
-        let ran = self.curl.wait(ANSWERED);
-        let answer = serde_json::from_str::<JoinAnswer>(&ran.stdout);
+        let ran = self.curl.wait(RESPONSE_TIMEOUT);
+        let answer = serde_json::from_str::<JoinResponse>(&ran.stdout);
         match answer {
-            Ok(JoinAnswer::Refused { reason }) => reason,
+            Ok(JoinResponse::Refused { reason }) => reason,
             answer => {
                 panic!("the machine with the {} token was not refused: {answer:?}\n{}", self.name, ran.tail())
             }

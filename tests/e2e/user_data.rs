@@ -2,21 +2,21 @@
 
 use std::fs;
 
-use castrum_config::user_data::{BootDisk, UserData, user_data};
+use castrum_config::user_data::{BootDisk, UserDataInputs, user_data};
 use castrum_model::boot::{BOOT_FILE, BootConfig};
 use castrum_model::trust::JoinToken;
 
-use crate::world::World;
+use crate::world::TestCluster;
 
 /// Validates against cloud-init's schema: the user data of one node per group, and the variant with disks that AWS machines get.
-pub fn assert_user_data_is_valid(world: &World) {
+pub fn assert_user_data_is_valid(world: &TestCluster) {
     let mut nodes: Vec<String> = world.machines().into_keys().collect();
     let group = |node: &mut String| node.rsplit_once('-').map(|(group, _)| group.to_owned());
     nodes.dedup_by_key(group);
     for node in &nodes {
-        // `inside` fails the test if a command exits with an error.
-        world.inside(node, "cloud-init schema --system");
-        let log = world.inside(node, "cat /var/log/cloud-init.log");
+        // `exec` fails the test if a command exits with an error.
+        world.exec(node, "cloud-init schema --system");
+        let log = world.exec(node, "cat /var/log/cloud-init.log");
         assert!(!log.contains("Invalid cloud-config"), "cloud-init warned about the user data of {node}");
         assert!(
             log.contains("Skipping module named locale"),
@@ -26,14 +26,14 @@ pub fn assert_user_data_is_valid(world: &World) {
 
     let node = &nodes[0];
     let boot: BootConfig =
-        serde_json::from_str(&world.inside(node, &format!("cat {BOOT_FILE}"))).expect("JSON");
-    let with_disks = user_data(&UserData {
+        serde_json::from_str(&world.exec(node, &format!("cat {BOOT_FILE}"))).expect("JSON");
+    let with_disks = user_data(&UserDataInputs {
         node: &boot.node,
         authorized_keys: world.trust().logins(),
         token: &JoinToken::parse(&"ab".repeat(32)).expect("a token"),
         disks: vec![BootDisk { volume: "vol-0a1b2c".to_owned(), mount: "/srv/data".to_owned() }],
-        joins: Some(&boot),
+        boot_config: Some(&boot),
     });
     fs::write(world.root(node).join("run/with-disks"), with_disks).expect("written");
-    world.inside(node, "cloud-init schema --config-file /run/with-disks && rm /run/with-disks");
+    world.exec(node, "cloud-init schema --config-file /run/with-disks && rm /run/with-disks");
 }

@@ -1,269 +1,285 @@
-//! Nodes that shall take no workload: what is planned for them, what is waited for, and what becomes of it when something
-//! breaks on the way.
+//! Cordon and drain: the planned steps, the waits, and failures along the way.
 
 use castrum_model::availability::{Availability, AvailabilityStatus, PinnedAvailability};
-use castrum_model::resource::Blind;
-use castrum_model::wire::Published;
+use castrum_model::resource::UnobservedSite;
+use castrum_model::wire::ManifestVersion;
 use castrum_planner::change::forget_deleted_nodes;
 use castrum_planner::lock::StateChange;
-use castrum_planner::plan::{Action, Area, Gate, Progress};
-use castrum_provider::{Power as _, PowerState};
-use castrum_provider_sim::{Component, Happened, Range, Settings};
+use castrum_planner::plan::{Action, Condition, FailureArea, Progress};
+use castrum_provider::{PowerControl as _, PowerState};
+use castrum_provider_sim::{ComponentBehavior, Range, Settings, SimEventKind};
 use castrum_tests::cluster::small;
-use castrum_tests::fixture::{Sketch, machine, name};
-use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::fixture::{PlanFixture, machine, name};
+use castrum_tests::harness::{Harness, on_sim};
 
-fn pinned(want: Availability, sketch: &Sketch) -> PinnedAvailability {
-    PinnedAvailability { want, since: sketch.now, reason: None, patience_seconds: None, force: false }
+fn pinned(want: Availability, fixture: &PlanFixture) -> PinnedAvailability {
+    PinnedAvailability {
+        desired: want,
+        since: fixture.now,
+        reason: None,
+        timeout_seconds: None,
+        force: false,
+    }
 }
 
-/// A whole cluster in which this is wanted of `agents-1`.
-fn wanting(want: Availability) -> Sketch {
-    let mut sketch = Sketch::whole(&small(2));
-    let pinned = pinned(want, &sketch);
-    sketch.desired.state.apply(StateChange::Cordon { node: name("agents-1"), cordon: pinned });
-    sketch
+/// A converged cluster in which `agents-1` should have the availability `want`.
+fn with_desired_availability(want: Availability) -> PlanFixture {
+    let mut fixture = PlanFixture::converged(&small(2));
+    let pinned = pinned(want, &fixture);
+    fixture.desired.state.apply(StateChange::Cordon { node: name("agents-1"), cordon: pinned });
+    fixture
 }
 
-/// The same when the node has taken up its manifest, and says this.
-fn saying(want: Availability, reached: bool, workload: Option<u32>) -> Sketch {
-    let mut sketch = wanting(want);
-    let plan = sketch.plan();
+/// Like `with_desired_availability`, after the node has accepted its manifest and reported this status.
+fn with_reported_availability(want: Availability, reached: bool, workload: Option<u32>) -> PlanFixture {
+    let mut fixture = with_desired_availability(want);
+    let plan = fixture.plan();
     let Action::Publish { manifest, content } = &plan.steps[0].action else { panic!("{plan:#?}") };
-    let seen = sketch.observed.nodes.get_mut(&name("agents-1")).expect("known");
-    let published = seen.published.as_mut().expect("published");
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("known");
+    let published = observed_node.published.as_mut().expect("published");
     (published.generation, published.content) = (manifest.generation, content.clone());
     let content = content.clone();
-    sketch.says("agents-1", |status| {
+    fixture.edit_status("agents-1", |status| {
         (status.generation, status.content) = (manifest.generation, Some(content));
-        status.availability = Some(AvailabilityStatus { want, reached, workload, note: None });
+        status.availability = Some(AvailabilityStatus { desired: want, reached, workload, note: None });
     });
-    sketch
+    fixture
 }
 
 #[test]
-fn only_the_manifest_of_the_node_says_so_and_nothing_on_it_is_changed() {
+fn cordon_changes_only_the_availability_in_the_node_manifest() {
     for want in [Availability::Cordoned, Availability::Drained] {
-        let sketch = wanting(want);
-        let plan = sketch.plan();
+        let fixture = with_desired_availability(want);
+        let plan = fixture.plan();
         let [step] = plan.steps.as_slice() else { panic!("{plan:#?}") };
         let Action::Publish { manifest, .. } = &step.action else { panic!("{step:#?}") };
         assert_eq!((manifest.node.as_str(), manifest.availability), ("agents-1", want));
-        assert_eq!(step.reason.to_string(), format!("it is to be {want}"));
-        let status = &sketch.observed.nodes[&name("agents-1")].heard.as_ref().expect("heard").status;
+        assert_eq!(step.reason.to_string(), format!("it will be {want}"));
+        let status =
+            &fixture.observed.nodes[&name("agents-1")].heartbeat.as_ref().expect("a heartbeat").status;
         let same = manifest.components.iter().all(|c| status.components[&c.name].applied == c.digest);
         assert!(same && manifest.components.len() == status.components.len());
     }
 }
 
 #[test]
-fn what_was_wanted_of_a_node_is_forgotten_when_it_is_neither_declared_nor_there() {
-    let whole = Sketch::whole(&small(2));
-    let blind = Blind { site: castrum_tests::cluster::site(), kind: None, reason: "no answer".to_owned() };
-    let forgotten = |declared: u32, there: bool, blind: Option<&Blind>| {
-        let (mut lock, mut observed) = (small(1).lock, whole.observed.clone());
+fn cordon_is_forgotten_once_the_node_is_undeclared_and_deleted() {
+    let converged = PlanFixture::converged(&small(2));
+    let unobserved =
+        UnobservedSite { site: castrum_tests::cluster::site(), kind: None, reason: "no response".to_owned() };
+    let forgotten = |declared: u32, exists: bool, unobserved: Option<&UnobservedSite>| {
+        let (mut lock, mut observed) = (small(1).lock, converged.observed.clone());
         lock.state.apply(StateChange::Cordon {
             node: name("agents-2"),
-            cordon: pinned(Availability::Drained, &whole),
+            cordon: pinned(Availability::Drained, &converged),
         });
-        observed.blind.extend(blind.cloned());
-        if !there {
-            observed.gone(&machine("agents-2"));
+        observed.unobserved.extend(unobserved.cloned());
+        if !exists {
+            observed.record_deletion(&machine("agents-2"));
         }
         forget_deleted_nodes(&mut lock.state, &small(declared).desired(), &observed);
         lock.state.cordons().is_empty()
     };
     assert!(forgotten(1, false, None));
-    assert!(!forgotten(2, false, None), "its next machine is the same node");
-    assert!(!forgotten(1, true, None), "it is still to go");
-    assert!(!forgotten(1, false, Some(&blind)), "it may be where nobody could look");
+    assert!(!forgotten(2, false, None), "the replacement machine is the same node");
+    assert!(!forgotten(1, true, None), "the machine is not deleted yet");
+    assert!(!forgotten(1, false, Some(&unobserved)), "the machine may exist in the unobserved site");
 }
 
-/// Time in which every node goes on saying the same.
-fn passes(sketch: &mut Sketch, millis: u64) {
-    sketch.now = sketch.now.plus(millis);
-    for node in sketch.nodes() {
-        sketch.says(node.as_str(), |status| status.at = status.at.plus(millis));
-        let seen = sketch.observed.nodes.get_mut(&node).expect("known");
-        seen.heard.as_mut().expect("heard").at = sketch.now;
+/// Advances the time while every node keeps reporting the same status.
+fn advance_time(fixture: &mut PlanFixture, millis: u64) {
+    fixture.now = fixture.now.plus(millis);
+    for node in fixture.nodes() {
+        fixture.edit_status(node.as_str(), |status| status.at = status.at.plus(millis));
+        let observed_node = fixture.observed.nodes.get_mut(&node).expect("known");
+        observed_node.heartbeat.as_mut().expect("a heartbeat").at = fixture.now;
     }
 }
 
 #[test]
-fn a_node_that_was_just_told_is_not_late_for_what_was_wanted_long_ago() {
-    let mut sketch = saying(Availability::Drained, false, Some(3));
-    let late = u64::from(sketch.desired.limits.drain_seconds) * 2_000;
-    passes(&mut sketch, late);
-    assert_eq!(sketch.plan().progress(), Progress::Partial);
-    let (node, now) = (name("agents-1"), sketch.now);
-    let held = sketch.observed.nodes[&node].published.clone().expect("published");
-    sketch.observed.published(&node, held.clone(), now);
-    assert_eq!(sketch.plan().progress(), Progress::Partial, "that is what it was told before");
-    let next = Published { generation: held.generation + 1, ..held };
-    sketch.observed.published(&node, next, now);
-    assert_eq!(sketch.plan().progress(), Progress::Pending);
+fn drain_timeout_restarts_with_a_new_manifest() {
+    let mut fixture = with_reported_availability(Availability::Drained, false, Some(3));
+    let late = u64::from(fixture.desired.limits.drain_seconds) * 2_000;
+    advance_time(&mut fixture, late);
+    assert_eq!(fixture.plan().progress(), Progress::Partial);
+    let (node, now) = (name("agents-1"), fixture.now);
+    let current = fixture.observed.nodes[&node].published.clone().expect("published");
+    fixture.observed.record_published(&node, current.clone(), now);
+    assert_eq!(fixture.plan().progress(), Progress::Partial, "the manifest is unchanged");
+    let next = ManifestVersion { generation: current.generation + 1, ..current };
+    fixture.observed.record_published(&node, next, now);
+    assert_eq!(fixture.plan().progress(), Progress::Pending);
 }
 
 #[test]
-fn a_machine_that_was_made_anew_is_not_late_for_what_was_wanted_of_the_one_before() {
-    let mut sketch = saying(Availability::Drained, false, Some(3));
-    let late = u64::from(sketch.desired.limits.drain_seconds) * 2_000;
-    passes(&mut sketch, late);
-    assert_eq!(sketch.plan().progress(), Progress::Partial);
-    sketch.says("agents-1", |status| {
+fn drain_timeout_restarts_on_a_recreated_machine() {
+    let mut fixture = with_reported_availability(Availability::Drained, false, Some(3));
+    let late = u64::from(fixture.desired.limits.drain_seconds) * 2_000;
+    advance_time(&mut fixture, late);
+    assert_eq!(fixture.plan().progress(), Progress::Partial);
+    fixture.edit_status("agents-1", |status| {
         let now = status.at;
         status.components.values_mut().for_each(|component| component.since = now);
     });
-    assert_eq!(sketch.plan().progress(), Progress::Pending);
+    assert_eq!(fixture.plan().progress(), Progress::Pending);
 }
 
 #[test]
-fn what_is_left_is_waited_for_as_long_as_the_limit_says() {
-    let mut sketch = saying(Availability::Drained, false, Some(3));
-    assert_eq!(sketch.waits("workload on agents-1"), "3 tasks to end on agents-1");
-    assert_eq!(sketch.gate("workload on agents-1"), Some(Gate::Availability { workload: Some(3) }));
-    let plan = sketch.plan();
-    assert_eq!((plan.progress(), plan.debt.len()), (Progress::Pending, 0));
-    let outlook = plan.blocked[0].outlook(&sketch.desired, &sketch.observed);
-    assert_eq!(outlook.patience_seconds, Some(sketch.desired.limits.drain_seconds));
-    // The node goes on being heard while its time runs out.
-    let late = u64::from(sketch.desired.limits.drain_seconds) * 1000;
-    assert!(plan.wake_at.is_some_and(|at| at <= sketch.now.plus(late)));
-    passes(&mut sketch, late);
-    let plan = sketch.plan();
+fn remaining_tasks_are_awaited_until_the_drain_timeout() {
+    let mut fixture = with_reported_availability(Availability::Drained, false, Some(3));
+    assert_eq!(fixture.waits_for("workload on agents-1"), "3 tasks to stop on agents-1");
+    assert_eq!(
+        fixture.condition("workload on agents-1"),
+        Some(Condition::Availability { workload: Some(3) })
+    );
+    let plan = fixture.plan();
+    assert_eq!((plan.progress(), plan.failures.len()), (Progress::Pending, 0));
+    let outlook = plan.blocked[0].explain(&fixture.desired, &fixture.observed);
+    assert_eq!(outlook.timeout_seconds, Some(fixture.desired.limits.drain_seconds));
+    // The node keeps sending heartbeats while the drain times out.
+    let late = u64::from(fixture.desired.limits.drain_seconds) * 1000;
+    assert!(plan.wake_at.is_some_and(|at| at <= fixture.now.plus(late)));
+    advance_time(&mut fixture, late);
+    let plan = fixture.plan();
     assert_eq!(plan.progress(), Progress::Partial);
     assert_eq!(
-        (plan.debt[0].subject.to_string().as_str(), plan.debt[0].area),
-        ("workload on agents-1", Area::Platform)
+        (plan.failures[0].subject.to_string().as_str(), plan.failures[0].area),
+        ("workload on agents-1", FailureArea::Platform)
     );
-    let current = sketch.desired.state.cordons()[&name("agents-1")].clone();
-    let cordon = PinnedAvailability { patience_seconds: Some(3_600), ..current.clone() };
-    sketch.desired.apply(StateChange::Cordon { node: name("agents-1"), cordon });
-    assert_eq!(sketch.plan().progress(), Progress::Pending, "somebody gave it more time");
-    let cordon = PinnedAvailability { patience_seconds: None, force: true, ..current };
-    sketch.desired.apply(StateChange::Cordon { node: name("agents-1"), cordon });
-    assert_eq!(sketch.plan().progress(), Progress::Converged, "somebody does not mind");
+    let current = fixture.desired.state.cordons()[&name("agents-1")].clone();
+    let cordon = PinnedAvailability { timeout_seconds: Some(3_600), ..current.clone() };
+    fixture.desired.apply(StateChange::Cordon { node: name("agents-1"), cordon });
+    assert_eq!(fixture.plan().progress(), Progress::Pending, "the operator extended the timeout");
+    let cordon = PinnedAvailability { timeout_seconds: None, force: true, ..current };
+    fixture.desired.apply(StateChange::Cordon { node: name("agents-1"), cordon });
+    assert_eq!(fixture.plan().progress(), Progress::Converged, "the operator forced the drain");
 }
 
 #[test]
-fn a_node_that_is_as_wanted_is_left_alone_and_called_back_by_another_manifest() {
+fn cordoned_node_needs_no_steps_until_it_is_uncordoned() {
     for (want, workload) in [(Availability::Cordoned, None), (Availability::Drained, Some(0))] {
-        let mut sketch = saying(want, true, workload);
-        assert_eq!((sketch.steps().len(), sketch.plan().progress()), (0, Progress::Converged));
-        sketch.desired.apply(StateChange::Uncordon(name("agents-1")));
-        let plan = sketch.plan();
-        assert_eq!(plan.steps[0].reason.to_string(), "it is to be active");
+        let mut fixture = with_reported_availability(want, true, workload);
+        assert_eq!((fixture.steps().len(), fixture.plan().progress()), (0, Progress::Converged));
+        fixture.desired.apply(StateChange::Uncordon(name("agents-1")));
+        let plan = fixture.plan();
+        assert_eq!(plan.steps[0].reason.to_string(), "it will be active");
         let Action::Publish { manifest, .. } = &plan.steps[0].action else { panic!("{plan:#?}") };
         assert!(plan.steps.len() == 1 && manifest.availability.is_active());
     }
 }
 
 #[test]
-fn a_plan_about_one_node_is_about_nothing_else() {
-    let mut sketch = wanting(Availability::Drained);
-    sketch.observed.gone(&machine("agents-2"));
-    let other = pinned(Availability::Cordoned, &sketch);
-    sketch.desired.state.apply(StateChange::Cordon { node: name("edges-1"), cordon: other });
-    assert!(sketch.steps().len() >= 3, "{:?}", sketch.steps());
-    sketch.desired.only = Some(name("agents-1"));
-    let plan = sketch.plan();
+fn plan_for_one_node_ignores_other_nodes() {
+    let mut fixture = with_desired_availability(Availability::Drained);
+    fixture.observed.record_deletion(&machine("agents-2"));
+    let other = pinned(Availability::Cordoned, &fixture);
+    fixture.desired.state.apply(StateChange::Cordon { node: name("edges-1"), cordon: other });
+    assert!(fixture.steps().len() >= 3, "{:?}", fixture.steps());
+    fixture.desired.only = Some(name("agents-1"));
+    let plan = fixture.plan();
     assert!(
         plan.steps.len() == 1 && plan.steps[0].id.to_string().starts_with("publish agents-1@"),
         "{plan:#?}"
     );
-    assert!(plan.blocked.is_empty() && plan.debt.is_empty(), "{plan:#?}");
+    assert!(plan.blocked.is_empty() && plan.failures.is_empty(), "{plan:#?}");
 }
 
-/// A place where drained workload takes this long to end, a task at a time.
+/// Settings in which a drain ends one task every `millis` milliseconds.
 fn slow(millis: u64) -> Settings {
-    let component = Component { tasks: 3, end: Range::exactly(millis), ..Component::default() };
+    let component =
+        ComponentBehavior { tasks: 3, end: Range::exactly(millis), ..ComponentBehavior::default() };
     Settings { component, ..Settings::default() }
 }
 
-fn pin(rig: &Rig, nodes: &[&str], want: Availability) {
-    rig.project.change(|lock| {
+fn set_availability(harness: &Harness, nodes: &[&str], want: Availability) {
+    harness.project.change(|lock| {
         for node in nodes {
-            let since = rig.world.now();
-            let pinned =
-                PinnedAvailability { want, since, reason: None, patience_seconds: None, force: false };
+            let since = harness.world.now();
+            let pinned = PinnedAvailability {
+                desired: want,
+                since,
+                reason: None,
+                timeout_seconds: None,
+                force: false,
+            };
             lock.state.apply(StateChange::Cordon { node: name(node), cordon: pinned });
         }
     });
 }
 
 fn is_drained(outcome: &castrum_engine::reconcile::Outcome, node: &str) -> bool {
-    let heard = outcome.observed.nodes[&name(node)].heard.as_ref().expect("heard");
-    let said = heard.status.availability.as_ref();
-    said.is_some_and(|said| said.want == Availability::Drained && said.reached && said.workload == Some(0))
+    let heartbeat = outcome.observed.nodes[&name(node)].heartbeat.as_ref().expect("a heartbeat");
+    let reported = heartbeat.status.availability.as_ref();
+    reported.is_some_and(|reported| {
+        reported.desired == Availability::Drained && reported.reached && reported.workload == Some(0)
+    })
 }
 
 #[test]
-fn nodes_are_drained_at_once_twice_and_called_back_and_nothing_restarts() {
+fn parallel_drain_is_idempotent_and_restarts_nothing() {
     on_sim(async {
-        let rig = Rig::new(small(3), slow(4_000));
-        rig.apply().await.expect("rendered");
-        rig.world.record();
-        pin(&rig, &["agents-1", "agents-3", "edges-1"], Availability::Drained);
+        let harness = Harness::new(small(3), slow(4_000));
+        harness.apply().await.expect("rendered");
+        harness.world.record();
+        set_availability(&harness, &["agents-1", "agents-3", "edges-1"], Availability::Drained);
         for round in 0..2 {
-            let before = rig.world.now();
-            let (outcome, heard) = rig.apply().await.expect("rendered");
+            let before = harness.world.now();
+            let (outcome, recorder) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert!(["agents-1", "agents-3", "edges-1"].iter().all(|node| is_drained(&outcome, node)));
-            let took = rig.world.now().since(before);
+            let took = harness.world.now().since(before);
             assert_eq!(
-                (heard.started().len(), took >= 12_000),
+                (recorder.started().len(), took >= 12_000),
                 if round == 0 { (3, true) } else { (0, false) }
             );
         }
-        for node in rig.project.lock().state.cordons().keys() {
-            rig.project.apply(StateChange::Uncordon(node.clone()));
+        for node in harness.project.lock().state.cordons().keys() {
+            harness.project.apply(StateChange::Uncordon(node.clone()));
         }
-        let (outcome, heard) = rig.apply().await.expect("rendered");
-        assert_eq!((outcome.progress, heard.started().len()), (Some(Progress::Converged), 3));
-        let said = |outcome: &castrum_engine::reconcile::Outcome| {
-            outcome
-                .observed
-                .nodes
-                .values()
-                .all(|seen| seen.heard.as_ref().expect("heard").status.availability.is_none())
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        assert_eq!((outcome.progress, recorder.started().len()), (Some(Progress::Converged), 3));
+        let all_active = |outcome: &castrum_engine::reconcile::Outcome| {
+            outcome.observed.nodes.values().all(|observed_node| {
+                observed_node.heartbeat.as_ref().expect("a heartbeat").status.availability.is_none()
+            })
         };
-        assert!(said(&outcome), "somebody is not active again");
+        assert!(all_active(&outcome), "a node is not active again");
         let started =
-            rig.world.happenings().into_iter().filter(|h| matches!(h.what, Happened::Started(_))).count();
+            harness.world.events().into_iter().filter(|h| matches!(h.kind, SimEventKind::Started(_))).count();
         assert_eq!(started, 0);
     });
 }
 
 #[test]
-fn a_node_that_dies_while_it_is_drained_is_debt_and_drained_when_it_is_back() {
+fn node_that_dies_during_a_drain_fails_and_is_drained_after_recovery() {
     on_sim(async {
-        let rig = Rig::new(small(2), slow(30_000));
-        rig.apply().await.expect("rendered");
-        pin(&rig, &["agents-1"], Availability::Drained);
+        let harness = Harness::new(small(2), slow(30_000));
+        harness.apply().await.expect("rendered");
+        set_availability(&harness, &["agents-1"], Availability::Drained);
         let dies = async {
-            let clock = rig.world.clock();
+            let clock = harness.world.clock();
             clock.sleep_until(clock.now().plus(20_000)).await;
-            rig.sim.set(&machine("agents-1"), PowerState::Paused).await.expect("paused");
+            harness.sim.set(&machine("agents-1"), PowerState::Paused).await.expect("paused");
         };
-        let (outcome, ()) = tokio::join!(rig.apply(), dies);
+        let (outcome, ()) = tokio::join!(harness.apply(), dies);
         let outcome = outcome.expect("rendered").0;
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert_eq!(outcome.plan.debt[0].subject.to_string(), "agents-1", "{:#?}", outcome.plan.debt);
-        rig.sim.set(&machine("agents-1"), PowerState::On).await.expect("thawed");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        assert_eq!(outcome.plan.failures[0].subject.to_string(), "agents-1", "{:#?}", outcome.plan.failures);
+        harness.sim.set(&machine("agents-1"), PowerState::On).await.expect("thawed");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert!(outcome.progress == Some(Progress::Converged) && is_drained(&outcome, "agents-1"));
     });
 }
 
 #[test]
-fn an_installer_that_is_stopped_at_any_moment_leaves_a_drain_that_the_next_one_finishes() {
+fn interrupted_drain_is_finished_by_the_next_run() {
     for after in (0..16_000).step_by(1_000) {
         on_sim(async {
-            let rig = Rig::new(small(1), slow(4_000));
-            rig.apply().await.expect("rendered");
-            pin(&rig, &["agents-1"], Availability::Drained);
-            rig.apply_stopped_after(after).await;
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let harness = Harness::new(small(1), slow(4_000));
+            harness.apply().await.expect("rendered");
+            set_availability(&harness, &["agents-1"], Availability::Drained);
+            harness.apply_stopped_after(after).await;
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert!(
                 outcome.progress == Some(Progress::Converged) && is_drained(&outcome, "agents-1"),
                 "{after}"

@@ -1,4 +1,4 @@
-//! Agents that got a change together go back from it together, within the limits of any other change.
+//! Nodes that received a change in the same batch roll back together, within the usual rollout limits.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,67 +9,72 @@ use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::package::LockedPackage;
 use castrum_model::status::Phase;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{LockedComponent, StateChange, makeups};
+use castrum_planner::lock::{LockedComponent, StateChange, component_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Progress};
-use castrum_planner::safety::prove;
-use castrum_provider_sim::{Component, Happened, Range, Settings};
-use castrum_tests::assertions::assert_whole;
+use castrum_planner::safety::check_disruption;
+use castrum_provider_sim::{ComponentBehavior, Range, Settings, SimEventKind};
+use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{Cluster, blob};
-use castrum_tests::fixture::{Sketch, name};
-use castrum_tests::harness::{Rig, on_sim};
-use castrum_tests::interceptor::{Gate, Moment};
+use castrum_tests::fixture::{PlanFixture, name};
+use castrum_tests::harness::{Harness, on_sim};
+use castrum_tests::interceptor::{Interceptor, KillPoint};
 use serde_json::json;
 
 fn runtime() -> ComponentName {
     "runtime".parse().expect("a name")
 }
 
-/// The canary is edges-1; the batches are 2 to 4, 5 to 7, and 8, which begins while 7 is still being drained.
+/// The canary is edges-1. The batches are 2 to 4, 5 to 7, and 8, which starts while 7 is still draining.
 fn cluster(level: u32) -> Cluster {
-    let made = Cluster::new(castrum_tests::stack::stack()).group("masters", Role::Master, 1);
-    let made = made.group("edges", Role::PublicAgent, 8).set("runtime", "level", json!(level));
-    made.limits(|limits| (limits.agents_at_once, limits.public_minimum) = (3, Some(4)))
+    let base = Cluster::new(castrum_tests::stack::stack()).group("masters", Role::Master, 1);
+    let base = base.group("edges", Role::PublicAgent, 8).set("runtime", "level", json!(level));
+    base.limits(|limits| (limits.max_unavailable, limits.min_available) = (3, Some(4)))
 }
 
-/// A place whose nodes have workload, and where the runtime is like this.
-fn place(runtime_is: Component) -> Settings {
-    let component = Component { tasks: 2, end: Range::between(1_000, 9_000), ..Component::default() };
-    Settings { component, components: [(runtime(), runtime_is)].into(), ..Settings::default() }
+/// Settings in which nodes have workload and the runtime behaves like `runtime_behaviour`.
+fn sim_settings(runtime_behaviour: ComponentBehavior) -> Settings {
+    let component =
+        ComponentBehavior { tasks: 2, end: Range::between(1_000, 9_000), ..ComponentBehavior::default() };
+    Settings { component, components: [(runtime(), runtime_behaviour)].into(), ..Settings::default() }
 }
 
-/// A cluster that is about to get the level 2, which one node is not well with; and what was seen of it.
-async fn before_a_change_that_fails_on(node: &str) -> (Rig, Observed) {
+/// A converged cluster with a pending change that breaks `node`, and its observed state.
+async fn before_a_change_that_fails_on(node: &str) -> (Harness, Observed) {
     let breaks_with = [format!("level = 2\nnode = {node}\n")].into();
-    let mut rig = Rig::new(cluster(1), place(Component { breaks_with, ..Component::default() }));
-    let made = applied(&rig, Progress::Converged).await.observed;
-    rig.cluster = cluster(2);
-    rig.world.record();
-    (rig, made)
+    let mut harness = Harness::new(
+        cluster(1),
+        sim_settings(ComponentBehavior { breaks_with, ..ComponentBehavior::default() }),
+    );
+    let observed = apply_expecting(&harness, Progress::Converged).await.observed;
+    harness.cluster = cluster(2);
+    harness.world.record();
+    (harness, observed)
 }
 
-async fn applied(rig: &Rig, ends: Progress) -> Outcome {
-    let (outcome, _) = rig.apply().await.expect("rendered");
-    assert_eq!(outcome.progress, Some(ends), "{:#?}", outcome.plan);
+async fn apply_expecting(harness: &Harness, expected: Progress) -> Outcome {
+    let (outcome, _) = harness.apply().await.expect("rendered");
+    assert_eq!(outcome.progress, Some(expected), "{:#?}", outcome.plan);
     outcome
 }
 
-/// The numbers of the public agents that run another runtime than they did.
+/// The numbers of the public agents whose runtime changed.
 fn changed(before: &Observed, after: &Observed) -> Vec<u32> {
     let runs = |observed: &Observed, number: u32| {
-        let heard = observed.nodes[&name(&format!("edges-{number}"))].heard.as_ref().expect("heard");
-        heard.status.components[&runtime()].applied.clone()
+        let heartbeat =
+            observed.nodes[&name(&format!("edges-{number}"))].heartbeat.as_ref().expect("a heartbeat");
+        heartbeat.status.components[&runtime()].applied.clone()
     };
     (1..=8).filter(|number| runs(before, *number) != runs(after, *number)).collect()
 }
 
 /// For each restart of a node's runtime, whether the node was drained then.
-fn restarts(rig: &Rig, node: &str) -> Vec<bool> {
+fn restarts(harness: &Harness, node: &str) -> Vec<bool> {
     let (mut drained, mut restarts) = (false, Vec::new());
-    for happening in rig.world.happenings().iter().filter(|happening| happening.node == name(node)) {
-        match &happening.what {
-            Happened::Granted(_, want) => drained = *want == Availability::Drained,
-            Happened::Restarting(component, ..) if *component == runtime() => restarts.push(drained),
+    for event in harness.world.events().iter().filter(|event| event.node == name(node)) {
+        match &event.kind {
+            SimEventKind::AvailabilitySet(_, want) => drained = *want == Availability::Drained,
+            SimEventKind::Restarting(component, ..) if *component == runtime() => restarts.push(drained),
             _ => {}
         }
     }
@@ -78,165 +83,184 @@ fn restarts(rig: &Rig, node: &str) -> Vec<bool> {
 }
 
 #[test]
-fn the_batch_of_a_node_that_fails_goes_back_and_those_before_it_keep_the_change() {
+fn failed_batch_rolls_back_and_earlier_batches_keep_the_change() {
     for (fails, mates, keep) in
         [("edges-3", vec![2, 4], vec![1]), ("edges-7", vec![5, 6, 8], vec![1, 2, 3, 4])]
     {
         on_sim(async {
-            let (mut rig, before) = before_a_change_that_fails_on(fails).await;
-            let outcome = applied(&rig, Progress::Partial).await;
+            let (mut harness, before) = before_a_change_that_fails_on(fails).await;
+            let outcome = apply_expecting(&harness, Progress::Partial).await;
             assert_eq!(changed(&before, &outcome.observed), keep);
             for mate in mates {
-                assert_eq!(restarts(&rig, &format!("edges-{mate}")), [true, true], "there and back, drained");
+                assert_eq!(
+                    restarts(&harness, &format!("edges-{mate}")),
+                    [true, true],
+                    "drained for both the change and the rollback"
+                );
             }
-            let debts: Vec<String> = outcome.plan.debt.iter().map(|debt| debt.subject.to_string()).collect();
-            assert_eq!(debts, [format!("change of {fails}")], "only the cause is told");
-            let (_, heard) = rig.apply().await.expect("rendered");
-            assert_eq!(heard.started(), [""; 0], "nobody tries it again unasked");
-            rig.settle(place(Component::default()));
-            let mended = rig.apply_again(&outcome.observed).await.expect("rendered");
-            assert_eq!(mended.progress, Some(Progress::Converged), "{:#?}", mended.plan);
-            assert_eq!(changed(&before, &mended.observed).len(), 8);
-            assert_whole(&rig);
+            let failures: Vec<String> =
+                outcome.plan.failures.iter().map(|failure| failure.subject.to_string()).collect();
+            assert_eq!(failures, [format!("change of {fails}")], "only the cause is reported");
+            let (_, recorder) = harness.apply().await.expect("rendered");
+            assert_eq!(recorder.started(), [""; 0], "the change is not retried automatically");
+            harness.set_settings(sim_settings(ComponentBehavior::default()));
+            let retried = harness.apply_with_retry(&outcome.observed).await.expect("rendered");
+            assert_eq!(retried.progress, Some(Progress::Converged), "{:#?}", retried.plan);
+            assert_eq!(changed(&before, &retried.observed).len(), 8);
+            assert_converged(&harness);
         });
     }
 }
 
 #[test]
-fn a_blueprint_that_is_taken_back_restarts_nothing_where_a_batch_went_back() {
+fn reverting_the_blueprint_does_not_restart_rolled_back_nodes() {
     on_sim(async {
-        let (mut rig, before) = before_a_change_that_fails_on("edges-3").await;
-        applied(&rig, Progress::Partial).await;
-        rig.cluster = cluster(1);
-        assert_eq!(changed(&before, &applied(&rig, Progress::Converged).await.observed), [0; 0]);
+        let (mut harness, before) = before_a_change_that_fails_on("edges-3").await;
+        apply_expecting(&harness, Progress::Partial).await;
+        harness.cluster = cluster(1);
+        assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Converged).await.observed), [0; 0]);
         for node in ["edges-1", "edges-2", "edges-4"] {
-            assert_eq!(restarts(&rig, node), [true, true], "{node}");
+            assert_eq!(restarts(&harness, node), [true, true], "{node}");
         }
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
-/// Stops a run when the batch of edges-3 has the change, and gives that node the time to go back.
-async fn stopped_before_the_fall(rig: &Rig) {
-    let (engine, heard, canceller) = rig.engine();
+/// Cancels a run once the batch of edges-3 has the change, then waits until that node has rolled back.
+async fn cancel_before_rollback(harness: &Harness) {
+    let (engine, recorder, canceller) = harness.engine();
     let stops = async {
-        while !heard.started().iter().any(|id| id.starts_with("publish edges-3")) {
+        while !recorder.started().iter().any(|id| id.starts_with("publish edges-3")) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         canceller.cancel();
     };
-    let (outcome, ()) = tokio::join!(engine.converge(rig.desired()), stops);
+    let (outcome, ()) = tokio::join!(engine.converge(harness.desired()), stops);
     assert_eq!(outcome.expect("rendered").progress, None);
     tokio::time::sleep(Duration::from_hours(1)).await;
 }
 
 #[test]
-fn a_run_that_comes_later_shows_the_way_back_in_its_plan_and_goes_it() {
+fn later_run_previews_and_performs_the_batch_rollback() {
     on_sim(async {
-        let (rig, before) = before_a_change_that_fails_on("edges-3").await;
-        stopped_before_the_fall(&rig).await;
-        let (desired, now) = (rig.desired(), rig.world.now());
-        let observed = rig.engine().0.observe(&desired).await;
+        let (harness, before) = before_a_change_that_fails_on("edges-3").await;
+        cancel_before_rollback(&harness).await;
+        let (desired, now) = (harness.desired(), harness.world.now());
+        let observed = harness.engine().0.observe(&desired).await;
         assert_eq!(changed(&before, &observed), [1, 2, 4]);
-        let foreseen = forecast(&desired, &observed, now).expect("rendered");
-        let steps = foreseen.rounds.iter().flat_map(|round| &round.steps);
-        let told: Vec<_> = steps.map(|step| (step.action.node(), step.reason.to_string())).collect();
-        let why = "it goes back to what it ran before, as edges-3 of its batch did";
-        assert_eq!(told, ["edges-2", "edges-4"].map(|node| (Some(name(node)), why.to_owned())));
-        let proof = prove(&desired, &observed, &foreseen, &[], now);
-        assert!(proof.holds(), "{:#?}", proof.breaches);
-        assert_eq!(changed(&before, &applied(&rig, Progress::Partial).await.observed), [1]);
+        let preview = forecast(&desired, &observed, now).expect("rendered");
+        let steps = preview.rounds.iter().flat_map(|round| &round.steps);
+        let reasons: Vec<_> = steps.map(|step| (step.action.node(), step.reason.to_string())).collect();
+        let why = "it rolls back because edges-3 in the same batch rolled back";
+        assert_eq!(reasons, ["edges-2", "edges-4"].map(|node| (Some(name(node)), why.to_owned())));
+        let report = check_disruption(&desired, &observed, &preview, &[], now);
+        assert!(report.is_safe(), "{:#?}", report.violations);
+        assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed), [1]);
     });
 }
 
 #[test]
-fn nobody_goes_back_without_whom_too_few_would_serve() {
-    // One of five that serve may be away at a time, and none of four.
+fn batch_rollback_respects_min_available() {
+    // With five nodes serving, one may be down at a time. With four, none may.
     for (hanging, at_once, keep) in [(6..=8, Some(1), vec![1]), (5..=8, None, vec![1, 2, 4])] {
         on_sim(async {
-            let (rig, before) = before_a_change_that_fails_on("edges-3").await;
-            stopped_before_the_fall(&rig).await;
-            hanging.for_each(|number| rig.world.hang(&name(&format!("edges-{number}"))));
+            let (harness, before) = before_a_change_that_fails_on("edges-3").await;
+            cancel_before_rollback(&harness).await;
+            hanging.for_each(|number| harness.world.hang(&name(&format!("edges-{number}"))));
             tokio::time::sleep(Duration::from_mins(5)).await;
-            let observed = rig.engine().0.observe(&rig.desired()).await;
-            let foreseen = forecast(&rig.desired(), &observed, rig.world.now()).expect("rendered");
-            let recalls = foreseen.rounds.iter().map(|round| round.steps.len()).filter(|steps| *steps > 0);
-            assert_eq!(recalls.max(), at_once);
-            assert_eq!(changed(&before, &applied(&rig, Progress::Partial).await.observed), keep);
+            let observed = harness.engine().0.observe(&harness.desired()).await;
+            let preview = forecast(&harness.desired(), &observed, harness.world.now()).expect("rendered");
+            let rollbacks = preview.rounds.iter().map(|round| round.steps.len()).filter(|steps| *steps > 0);
+            assert_eq!(rollbacks.max(), at_once);
+            assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed), keep);
         });
     }
 }
 
 #[test]
-fn a_node_that_is_ill_without_the_change_as_well_takes_nobody_back_with_it() {
+fn node_that_is_also_unhealthy_without_the_change_does_not_roll_back_its_batch() {
     on_sim(async {
-        let (mut rig, before) = before_a_change_that_fails_on("edges-3").await;
-        rig.settle(place(Component { broken_on: [name("edges-3")].into(), ..Component::default() }));
-        assert_eq!(changed(&before, &applied(&rig, Progress::Partial).await.observed), [1, 2, 4]);
+        let (mut harness, before) = before_a_change_that_fails_on("edges-3").await;
+        harness.set_settings(sim_settings(ComponentBehavior {
+            broken_on: [name("edges-3")].into(),
+            ..ComponentBehavior::default()
+        }));
+        assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed), [1, 2, 4]);
     });
 }
 
 #[test]
-fn a_node_whose_workload_does_not_end_keeps_the_change_and_is_not_asked_again() {
+fn node_that_cannot_drain_keeps_the_change_and_is_not_retried() {
     on_sim(async {
-        let (mut rig, before) = before_a_change_that_fails_on("edges-3").await;
-        stopped_before_the_fall(&rig).await;
-        let mut slow = place(Component::default());
+        let (mut harness, before) = before_a_change_that_fails_on("edges-3").await;
+        cancel_before_rollback(&harness).await;
+        let mut slow = sim_settings(ComponentBehavior::default());
         slow.component.end = Range::exactly(3_600_000);
-        rig.settle(slow);
-        assert_eq!(changed(&before, &applied(&rig, Progress::Partial).await.observed), [1, 2, 4]);
-        assert_eq!(restarts(&rig, "edges-2"), [true]);
-        assert_eq!(rig.apply().await.expect("rendered").1.started(), [""; 0]);
+        harness.set_settings(slow);
+        assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed), [1, 2, 4]);
+        assert_eq!(restarts(&harness, "edges-2"), [true]);
+        assert_eq!(harness.apply().await.expect("rendered").1.started(), [""; 0]);
     });
 }
 
 #[test]
-fn an_installer_that_dies_on_the_way_back_is_followed_by_one_that_ends_it() {
-    // From its first look until it only listens.
+fn killed_batch_rollback_is_finished_by_the_next_run() {
+    // Covers every operation from the first observation until the run only waits.
     for nth in 0..8 {
         on_sim(async {
-            let (rig, before) = before_a_change_that_fails_on("edges-3").await;
-            stopped_before_the_fall(&rig).await;
-            let gate = Gate::new(&rig, Some((nth, Moment::Effect)));
-            assert!(gate.until_dead(gate.engine(&rig).0.converge(rig.desired())).await.is_none(), "{nth}");
-            assert_eq!(changed(&before, &applied(&rig, Progress::Partial).await.observed), [1], "{nth}");
-            assert_eq!(restarts(&rig, "edges-2"), [true, true], "{nth}");
+            let (harness, before) = before_a_change_that_fails_on("edges-3").await;
+            cancel_before_rollback(&harness).await;
+            let interceptor = Interceptor::new(&harness, Some((nth, KillPoint::AfterEffect)));
+            assert!(
+                interceptor
+                    .run_until_killed(interceptor.engine(&harness).0.converge(harness.desired()))
+                    .await
+                    .is_none(),
+                "{nth}"
+            );
+            assert_eq!(
+                changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed),
+                [1],
+                "{nth}"
+            );
+            assert_eq!(restarts(&harness, "edges-2"), [true, true], "{nth}");
         });
     }
 }
 
 #[test]
-fn who_is_well_with_another_try_goes_back_with_one_that_is_not_and_stays_there() {
+fn node_that_succeeds_on_retry_still_rolls_back_with_its_failed_batch() {
     on_sim(async {
-        let (mut rig, before) = before_a_change_that_fails_on("edges-3").await;
+        let (mut harness, before) = before_a_change_that_fails_on("edges-3").await;
         let fails_on = |nodes: &[&str]| {
             let breaks_with = nodes.iter().map(|node| format!("level = 2\nnode = {node}\n")).collect();
-            place(Component { breaks_with, ..Component::default() })
+            sim_settings(ComponentBehavior { breaks_with, ..ComponentBehavior::default() })
         };
-        rig.settle(fails_on(&["edges-2", "edges-3"]));
-        let failed = applied(&rig, Progress::Partial).await.observed;
-        rig.settle(fails_on(&["edges-3"]));
-        let again = rig.apply_again(&failed).await.expect("rendered");
+        harness.set_settings(fails_on(&["edges-2", "edges-3"]));
+        let failed = apply_expecting(&harness, Progress::Partial).await.observed;
+        harness.set_settings(fails_on(&["edges-3"]));
+        let again = harness.apply_with_retry(&failed).await.expect("rendered");
         assert_eq!((again.progress, changed(&before, &again.observed)), (Some(Progress::Partial), vec![1]));
     });
 }
 
 #[test]
-fn a_node_that_was_cordoned_meanwhile_goes_back_with_its_batch() {
+fn node_cordoned_after_the_change_rolls_back_with_its_batch() {
     on_sim(async {
-        let (rig, before) = before_a_change_that_fails_on("edges-3").await;
-        stopped_before_the_fall(&rig).await;
-        let (want, since) = (Availability::Cordoned, rig.world.now());
-        let pinned = PinnedAvailability { want, since, reason: None, patience_seconds: None, force: false };
-        rig.project.apply(StateChange::Cordon { node: name("edges-2"), cordon: pinned });
-        assert_eq!(changed(&before, &applied(&rig, Progress::Partial).await.observed), [1]);
+        let (harness, before) = before_a_change_that_fails_on("edges-3").await;
+        cancel_before_rollback(&harness).await;
+        let (want, since) = (Availability::Cordoned, harness.world.now());
+        let pinned =
+            PinnedAvailability { desired: want, since, reason: None, timeout_seconds: None, force: false };
+        harness.project.apply(StateChange::Cordon { node: name("edges-2"), cordon: pinned });
+        assert_eq!(changed(&before, &apply_expecting(&harness, Progress::Partial).await.observed), [1]);
     });
 }
 
-/// With a runtime of this version, of which none goes back over the first two numbers.
+/// A cluster with this runtime version. The runtime cannot be downgraded across minor versions.
 fn with_runtime(version: &str) -> Cluster {
     let mut cluster = cluster(1);
-    let rule = json!({"package": "runtime", "forward": "minor", "back": "patch", "reason": "So it is."});
+    let rule = json!({"package": "runtime", "forward": "minor", "back": "patch", "reason": "A test rule."});
     let declared = cluster.stack.components.get_mut(&runtime()).expect("declared");
     declared.changes.versions = Some(serde_json::from_value(rule).expect("a rule"));
     let (name, architecture) = ("runtime".to_owned(), "amd64".to_owned());
@@ -251,25 +275,25 @@ fn with_runtime(version: &str) -> Cluster {
 }
 
 #[test]
-fn a_version_that_has_no_way_back_comes_in_no_batch_that_could_be_recalled() {
+fn irreversible_upgrade_has_no_batch_rollback() {
     for (next, batches) in [("1.6.21", 4), ("1.7.0", 0)] {
         on_sim(async {
             let (before, after) = (with_runtime("1.6.20"), with_runtime(next));
-            let was = makeups(&before.stack, &before.blueprint.stack, &before.lock.pins);
-            let rig = Rig::new(before, Settings::default());
-            let observed = applied(&rig, Progress::Converged).await.observed;
-            rig.project.change(|lock| {
+            let previous = component_configs(&before.stack, &before.blueprint.stack, &before.lock.pins);
+            let harness = Harness::new(before, Settings::default());
+            let observed = apply_expecting(&harness, Progress::Converged).await.observed;
+            harness.project.change(|lock| {
                 lock.pins.components.clone_from(&after.lock.pins.components);
                 lock.state.apply(StateChange::BeginRollout {
-                    components: was,
+                    components: previous,
                     undeployed: std::collections::BTreeSet::new(),
                 });
             });
-            let foreseen = forecast(&rig.desired(), &observed, rig.world.now()).expect("rendered");
+            let preview = forecast(&harness.desired(), &observed, harness.world.now()).expect("rendered");
             let named =
-                foreseen.rounds.iter().flat_map(|round| &round.steps).filter_map(|step| match &step.action {
+                preview.rounds.iter().flat_map(|round| &round.steps).filter_map(|step| match &step.action {
                     Action::Publish { manifest, .. } => {
-                        manifest.probation.as_ref()?.batch.clone().map(|batch| batch.name)
+                        manifest.bake.as_ref()?.batch.clone().map(|batch| batch.name)
                     }
                     _ => None,
                 });
@@ -279,20 +303,21 @@ fn a_version_that_has_no_way_back_comes_in_no_batch_that_could_be_recalled() {
 }
 
 #[test]
-fn an_engine_that_does_not_start_is_not_taken_for_one_that_is_still_being_drained() {
-    for (phase, goes_on) in [(Phase::Waiting, true), (Phase::Starting, false)] {
-        let (before, mut sketch) = (Sketch::whole(&cluster(1)), Sketch::whole(&cluster(2)));
-        sketch.observed.nodes.insert(name("edges-8"), before.observed.nodes[&name("edges-8")].clone());
-        let said =
-            AvailabilityStatus { want: Availability::Drained, reached: false, workload: None, note: None };
-        sketch.says("edges-7", |status| status.availability = Some(said));
-        sketch.phase("edges-7", "runtime", phase);
-        sketch.desired.limits.canary_seconds = 0;
+fn component_that_fails_to_start_is_not_mistaken_for_a_drain() {
+    for (phase, continues) in [(Phase::Waiting, true), (Phase::Starting, false)] {
+        let (before, mut fixture) =
+            (PlanFixture::converged(&cluster(1)), PlanFixture::converged(&cluster(2)));
+        fixture.observed.nodes.insert(name("edges-8"), before.observed.nodes[&name("edges-8")].clone());
+        let reported =
+            AvailabilityStatus { desired: Availability::Drained, reached: false, workload: None, note: None };
+        fixture.edit_status("edges-7", |status| status.availability = Some(reported));
+        fixture.set_phase("edges-7", "runtime", phase);
+        fixture.desired.limits.min_ready_seconds = 0;
         assert_eq!(
-            sketch.steps().iter().any(|id| id.starts_with("publish edges-8")),
-            goes_on,
+            fixture.steps().iter().any(|id| id.starts_with("publish edges-8")),
+            continues,
             "{}",
-            sketch.waits("change of edges-8")
+            fixture.waits_for("change of edges-8")
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Who holds up others: a member that hangs, one that was expelled and is declared again, a machine that cannot be made, and what a
-//! place does not show.
+//! Situations that could block other nodes: a hung member, a removed member that is declared again, a machine
+//! that cannot be created, and unobserved resources.
 
 use std::future::Future;
 use std::pin::pin;
@@ -7,55 +7,58 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use castrum_engine::reconcile::Outcome;
-use castrum_model::membership::Charter;
+use castrum_model::membership::MemberList;
 use castrum_model::names::ResourceKind;
-use castrum_model::resource::Blind;
-use castrum_planner::plan::{Action, Debt, Progress};
+use castrum_model::resource::UnobservedSite;
+use castrum_planner::plan::{Action, PlanFailure, Progress};
 use castrum_provider::Provider as _;
-use castrum_provider_sim::{Happened, Settings, World};
-use castrum_tests::assertions::assert_whole;
+use castrum_provider_sim::{Settings, SimEventKind, World};
+use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{Cluster, site, small, with_masters};
-use castrum_tests::fixture::{Sketch, machine, name};
-use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::fixture::{PlanFixture, machine, name};
+use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
 
-/// Of three masters, with what the place does to them.
-async fn founded(settings: &Settings) -> Rig {
-    let rig = Rig::new(with_masters(3), settings.clone());
-    let outcome = rig.apply_until_seen().await.expect("rendered");
+/// A converged cluster of three masters with these provider settings.
+async fn converged_cluster(settings: &Settings) -> Harness {
+    let harness = Harness::new(with_masters(3), settings.clone());
+    let outcome = harness.apply_until_observed().await.expect("rendered");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    rig.world.record();
-    rig
+    harness.world.record();
+    harness
 }
 
-/// A run that comes to its end.
-async fn apply(rig: &Rig) -> Outcome {
-    let run = tokio::time::timeout(Duration::from_hours(4), rig.apply()).await;
+/// Runs `apply` and panics if it does not terminate.
+async fn apply(harness: &Harness) -> Outcome {
+    let run = tokio::time::timeout(Duration::from_hours(4), harness.apply()).await;
     run.expect("it ends").expect("rendered").0
 }
 
-fn store(rig: &Rig) -> Charter {
-    rig.project.lock().state.members()["store"].clone()
+fn store(harness: &Harness) -> MemberList {
+    harness.project.lock().state.members()["store"].clone()
 }
 
-/// How often the machine of a node was made.
-fn made(rig: &Rig, node: &str) -> usize {
-    let happenings = rig.world.happenings();
-    happenings.iter().filter(|h| h.node.as_str() == node && matches!(h.what, Happened::Made)).count()
+/// How often the machine of a node was created.
+fn times_created(harness: &Harness, node: &str) -> usize {
+    let events = harness.world.events();
+    events.iter().filter(|h| h.node.as_str() == node && matches!(h.kind, SimEventKind::Created)).count()
 }
 
 #[test]
-fn a_master_that_hangs_is_replaced_also_where_others_are_to_come() {
+fn hung_master_is_replaced_even_during_a_scale_up() {
     for masters in [3, 5] {
         on_sim(async {
-            let mut rig = founded(&Settings::default()).await;
-            rig.world.hang(&name("masters-2"));
-            rig.cluster = with_masters(masters);
-            rig.project.change(|lock| lock.state.request_replacement(&name("masters-2")));
-            let outcome = apply(&rig).await;
+            let mut harness = converged_cluster(&Settings::default()).await;
+            harness.world.hang(&name("masters-2"));
+            harness.cluster = with_masters(masters);
+            harness.project.change(|lock| lock.state.request_replacement(&name("masters-2")));
+            let outcome = apply(&harness).await;
             assert_eq!(outcome.progress, Some(Progress::Converged), "{masters}: {:#?}", outcome.plan);
-            assert_eq!((made(&rig, "masters-2"), store(&rig).voters().count()), (1, masters as usize));
-            assert_whole(&rig);
+            assert_eq!(
+                (times_created(&harness, "masters-2"), store(&harness).voters().count()),
+                (1, masters as usize)
+            );
+            assert_converged(&harness);
         });
     }
 }
@@ -63,50 +66,50 @@ fn a_master_that_hangs_is_replaced_also_where_others_are_to_come() {
 /// Masters that hang, and are to be replaced.
 const HUNG: [&str; 2] = ["masters-2", "masters-3"];
 
-async fn two_of_five_hang() -> Rig {
-    let rig = Rig::new(with_masters(5), Settings::default());
-    apply(&rig).await;
-    rig.world.record();
+async fn two_of_five_hang() -> Harness {
+    let harness = Harness::new(with_masters(5), Settings::default());
+    apply(&harness).await;
+    harness.world.record();
     for node in HUNG {
-        rig.world.hang(&name(node));
-        rig.project.change(|lock| lock.state.request_replacement(&name(node)));
+        harness.world.hang(&name(node));
+        harness.project.change(|lock| lock.state.request_replacement(&name(node)));
     }
-    rig
+    harness
 }
 
-/// Each of them has another machine, and all five are members.
-fn assert_replaced(rig: &Rig, outcome: &Outcome) {
+/// Asserts that both hung masters were replaced and that all five masters are members.
+fn assert_replaced(harness: &Harness, outcome: &Outcome) {
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    assert_eq!((HUNG.map(|node| made(rig, node)), store(rig).voters().count()), ([1; 2], 5));
-    assert_whole(rig);
+    assert_eq!((HUNG.map(|node| times_created(harness, node)), store(harness).voters().count()), ([1; 2], 5));
+    assert_converged(harness);
 }
 
 #[test]
-fn masters_that_hang_do_not_hold_up_each_other() {
+fn hung_masters_do_not_block_each_other() {
     on_sim(async {
-        let rig = two_of_five_hang().await;
-        assert_replaced(&rig, &apply(&rig).await);
+        let harness = two_of_five_hang().await;
+        assert_replaced(&harness, &apply(&harness).await);
     });
 }
 
 #[test]
-fn masters_that_live_again_when_half_of_them_is_gone_are_replaced_all_the_same() {
+fn masters_that_recover_halfway_through_removal_are_still_replaced() {
     on_sim(async {
-        let rig = two_of_five_hang().await;
-        let members = |of: &str| rig.project.lock().state.members()[of].seats.len();
-        let (engine, _, _canceller) = rig.engine();
-        let mut run = pin!(engine.converge(rig.desired()));
+        let harness = two_of_five_hang().await;
+        let members = |component: &str| harness.project.lock().state.members()[component].members.len();
+        let (engine, _, _canceller) = harness.engine();
+        let mut run = pin!(engine.converge(harness.desired()));
         until(run.as_mut(), || members("pool") == 3).await;
         assert_eq!(members("store"), 5);
         for node in HUNG {
-            rig.world.thaw(&name(node));
+            harness.world.thaw(&name(node));
         }
         let outcome = tokio::time::timeout(Duration::from_hours(4), run).await.expect("it ends");
-        assert_replaced(&rig, &outcome.expect("rendered"));
+        assert_replaced(&harness, &outcome.expect("rendered"));
     });
 }
 
-/// The same with the group of masters under another name.
+/// A cluster whose master group is renamed to `heads`.
 fn renamed(masters: u32) -> Cluster {
     let mut cluster = with_masters(masters);
     let group = cluster.blueprint.groups.remove("masters").expect("a group");
@@ -115,121 +118,123 @@ fn renamed(masters: u32) -> Cluster {
 }
 
 #[test]
-fn a_master_that_hangs_or_has_no_power_goes_also_where_all_get_other_names() {
-    for harm in [World::hang, World::cut_power] {
+fn hung_or_powered_off_master_is_removed_during_a_group_rename() {
+    for inject_fault in [World::hang, World::cut_power] {
         on_sim(async move {
-            let mut rig = founded(&Settings::default()).await;
-            harm(&rig.world, &name("masters-2"));
-            rig.cluster = renamed(3);
-            let outcome = apply(&rig).await;
+            let mut harness = converged_cluster(&Settings::default()).await;
+            inject_fault(&harness.world, &name("masters-2"));
+            harness.cluster = renamed(3);
+            let outcome = apply(&harness).await;
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            let members: Vec<String> = store(&rig).seats.keys().map(ToString::to_string).collect();
+            let members: Vec<String> = store(&harness).members.keys().map(ToString::to_string).collect();
             assert_eq!(members, ["heads-1", "heads-2", "heads-3"]);
-            assert_whole(&rig);
+            assert_converged(&harness);
         });
     }
 }
 
 #[test]
-fn a_run_whose_only_master_is_lost_while_it_gets_another_name_ends_and_says_so() {
+fn losing_the_only_master_during_a_rename_ends_the_run_with_a_failure() {
     on_sim(async {
-        let mut rig = Rig::new(with_masters(1), Settings::default());
-        assert_eq!(apply(&rig).await.progress, Some(Progress::Converged));
-        rig.world.cut_power(&name("masters-1"));
-        rig.cluster = renamed(1);
-        let outcome = apply(&rig).await;
+        let mut harness = Harness::new(with_masters(1), Settings::default());
+        assert_eq!(apply(&harness).await.progress, Some(Progress::Converged));
+        harness.world.cut_power(&name("masters-1"));
+        harness.cluster = renamed(1);
+        let outcome = apply(&harness).await;
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert!(outcome.plan.blocked.iter().all(|wait| wait.by_debt), "{:#?}", outcome.plan.blocked);
-        let says = |debt: &Debt| {
-            debt.subject.to_string().starts_with("members of")
-                && debt.reason.to_string().contains("masters-1")
+        assert!(outcome.plan.blocked.iter().all(|wait| wait.stalled), "{:#?}", outcome.plan.blocked);
+        let names_master = |failure: &PlanFailure| {
+            failure.subject.to_string().starts_with("members of")
+                && failure.reason.to_string().contains("masters-1")
         };
-        assert!(outcome.plan.debt.iter().any(says), "{:#?}", outcome.plan.debt);
+        assert!(outcome.plan.failures.iter().any(names_master), "{:#?}", outcome.plan.failures);
     });
 }
 
 #[test]
-fn what_a_lost_member_breaks_for_all_does_not_keep_it_and_an_alarm_is_not_waited_for_for_ever() {
+fn failing_upgrade_gate_times_out_and_does_not_block_replacing_a_lost_member() {
     on_sim(async {
-        let mut rig = founded(&Settings::default()).await;
+        let mut harness = converged_cluster(&Settings::default()).await;
         let mut settings = Settings::default();
         settings.component.alarmed_on = ["masters-1", "masters-3"].map(name).into();
-        rig.settle(settings);
-        rig.world.hang(&name("masters-2"));
-        rig.project.change(|lock| lock.state.request_replacement(&name("masters-2")));
-        let outcome = apply(&rig).await;
+        harness.set_settings(settings);
+        harness.world.hang(&name("masters-2"));
+        harness.project.change(|lock| lock.state.request_replacement(&name("masters-2")));
+        let outcome = apply(&harness).await;
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert_eq!(made(&rig, "masters-2"), 1, "it was not let go");
+        assert_eq!(times_created(&harness, "masters-2"), 1, "the hung master was not replaced");
         let waits = &outcome.plan.blocked;
         assert!(waits.iter().any(|wait| wait.waits_for.to_string().contains("check")), "{waits:#?}");
     });
 }
 
-/// Goes on with a run until something is so, and leaves it there.
-async fn until<T>(run: impl Future<Output = T>, holds: impl Fn() -> bool) {
+/// Polls `run` until `condition` holds.
+async fn until<T>(run: impl Future<Output = T>, condition: impl Fn() -> bool) {
     let mut run = pin!(run);
     let step = |cx: &mut Context<'_>| {
-        assert!(run.as_mut().poll(cx).is_pending(), "it ended before that");
-        if holds() { Poll::Ready(()) } else { Poll::Pending }
+        assert!(run.as_mut().poll(cx).is_pending(), "the run ended before the condition held");
+        if condition() { Poll::Ready(()) } else { Poll::Pending }
     };
     std::future::poll_fn(step).await;
 }
 
 #[test]
-fn a_master_that_was_expelled_and_is_declared_again_comes_back_on_another_machine() {
+fn removed_master_that_is_declared_again_gets_a_new_machine() {
     on_sim(async {
-        let mut rig = Rig::new(with_masters(5), Settings::default());
-        apply(&rig).await;
-        rig.world.record();
-        rig.cluster = with_masters(3);
-        let (engine, _, canceller) = rig.engine();
-        until(engine.converge(rig.desired()), || store(&rig).seats.len() == 4).await;
+        let mut harness = Harness::new(with_masters(5), Settings::default());
+        apply(&harness).await;
+        harness.world.record();
+        harness.cluster = with_masters(3);
+        let (engine, _, canceller) = harness.engine();
+        until(engine.converge(harness.desired()), || store(&harness).members.len() == 4).await;
         drop((engine, canceller));
-        rig.cluster = with_masters(5);
-        let outcome = apply(&rig).await;
+        harness.cluster = with_masters(5);
+        let outcome = apply(&harness).await;
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        // The next may have been asked to go by then.
-        let stayed = ["masters-1", "masters-2", "masters-3"].map(|node| made(&rig, node));
-        assert_eq!((made(&rig, "masters-5"), stayed), (1, [0; 3]));
-        assert_whole(&rig);
+        // The removal of masters-4 may already have started, so it is not checked.
+        let stayed = ["masters-1", "masters-2", "masters-3"].map(|node| times_created(&harness, node));
+        assert_eq!((times_created(&harness, "masters-5"), stayed), (1, [0; 3]));
+        assert_converged(&harness);
     });
 }
 
 #[test]
-fn agents_are_made_while_the_machine_of_a_master_cannot_be() {
+fn agents_are_created_while_a_master_machine_fails_to_create() {
     on_sim(async {
-        let mut rig = founded(&Settings::default()).await;
+        let mut harness = converged_cluster(&Settings::default()).await;
         for lost in ["masters-2", "agents-2"] {
-            rig.sim.remove(&machine(lost)).await.expect("lost");
+            harness.sim.remove(&machine(lost)).await.expect("lost");
         }
         let mut settings = Settings::default();
         settings.faults.dead.insert("masters-2".to_owned());
-        rig.settle(settings);
-        let outcome = apply(&rig).await;
+        harness.set_settings(settings);
+        let outcome = apply(&harness).await;
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert_eq!((made(&rig, "agents-2"), made(&rig, "masters-2")), (1, 0));
+        assert_eq!((times_created(&harness, "agents-2"), times_created(&harness, "masters-2")), (1, 0));
     });
 }
 
 #[test]
-fn what_a_place_does_not_show_is_neither_made_anew_nor_waited_for_nor_taken_from_under_machines() {
+fn unobserved_resources_are_not_recreated_or_awaited_and_their_disks_are_kept() {
     let cluster = small(2).cloud();
-    let mut sketch = Sketch::whole(&cluster);
-    let hidden = |kind| Blind { site: site(), kind: Some(kind), reason: "no answer".to_owned() };
-    sketch.observed.blind = vec![hidden(ResourceKind::LoadBalancer)];
-    sketch.observed.resources.retain(|path, _| path.kind != ResourceKind::LoadBalancer);
-    let plan = sketch.plan();
+    let mut fixture = PlanFixture::converged(&cluster);
+    let hidden = |kind| UnobservedSite { site: site(), kind: Some(kind), reason: "no response".to_owned() };
+    fixture.observed.unobserved = vec![hidden(ResourceKind::LoadBalancer)];
+    fixture.observed.resources.retain(|path, _| path.kind != ResourceKind::LoadBalancer);
+    let plan = fixture.plan();
     assert_eq!((plan.steps.len(), plan.progress()), (0, Progress::Partial), "{plan:#?}");
 
-    // The disks of agents that are declared no more, whose machines may be there.
-    let mut sketch = Sketch::whole(&cluster);
-    sketch.desired = small(1).cloud().desired().with_bootstrap_nodes(sketch.desired.state.bootstrap_nodes());
-    sketch.observed.blind = vec![hidden(ResourceKind::Machine)];
-    sketch.observed.resources.retain(|path, _| path.kind != ResourceKind::Machine);
-    let plan = sketch.plan();
+    // The disks of undeclared agents are kept, because their machines may still exist.
+    let mut fixture = PlanFixture::converged(&cluster);
+    fixture.desired =
+        small(1).cloud().desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    fixture.observed.unobserved = vec![hidden(ResourceKind::Machine)];
+    fixture.observed.resources.retain(|path, _| path.kind != ResourceKind::Machine);
+    let plan = fixture.plan();
     let removed = plan.steps.iter().find(|step| matches!(step.action, Action::Remove { .. }));
     assert!(removed.is_none(), "{removed:#?}");
-    let said =
-        |debt: &castrum_planner::plan::Debt| debt.reason.to_string().contains("a machine may still use it");
-    assert!(plan.debt.iter().any(said), "{:#?}", plan.debt);
+    let is_in_use = |failure: &castrum_planner::plan::PlanFailure| {
+        failure.reason.to_string().contains("a machine may still use the resource")
+    };
+    assert!(plan.failures.iter().any(is_in_use), "{:#?}", plan.failures);
 }

@@ -1,85 +1,101 @@
-//! Waits that come to an end: what can still come in a run is awaited, and nothing else is.
+//! Every wait ends: a run waits only for conditions that can still be met.
 
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Timestamp};
-use castrum_model::planted::{Bug, with};
-use castrum_planner::event::What;
+use castrum_planner::event::EventKind;
 use castrum_planner::lock::StateChange;
-use castrum_planner::observed::Failed;
-use castrum_planner::plan::{Area, Progress, StepId};
+use castrum_planner::observed::FailedAttempt;
+use castrum_planner::plan::{FailureArea, Progress, StepId};
 use castrum_provider_sim::{Faults, Settings};
 use castrum_tests::cluster::{site, small, with_masters};
-use castrum_tests::fixture::{Sketch, machine, name};
-use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::fixture::{PlanFixture, machine, name};
+use castrum_tests::harness::{Harness, on_sim};
 
 #[test]
-fn a_master_that_spoke_just_before_its_machine_was_not_shown_is_heard_again_or_expelled() {
-    let mut sketch = Sketch::whole(&with_masters(3));
-    sketch.observed.gone(&machine("masters-2"));
-    let mut spoke = |ago_ms: i64| {
-        let at = &mut sketch.observed.nodes.get_mut(&name("masters-2")).expect("known").heard;
-        at.as_mut().expect("heard").at = Timestamp(sketch.observed.taken_at.0.saturating_add_signed(-ago_ms));
-        sketch.now = sketch.observed.taken_at.plus(1_000);
-        (sketch.plan(), sketch.waits("here/machine/masters-2"))
+fn master_with_a_missing_machine_is_removed_only_after_its_heartbeat_times_out() {
+    let mut fixture = PlanFixture::converged(&with_masters(3));
+    fixture.observed.record_deletion(&machine("masters-2"));
+    let mut plan_with_heartbeat = |ago_ms: i64| {
+        let at = &mut fixture.observed.nodes.get_mut(&name("masters-2")).expect("known").heartbeat;
+        at.as_mut().expect("a heartbeat").at =
+            Timestamp(fixture.observed.taken_at.0.saturating_add_signed(-ago_ms));
+        fixture.now = fixture.observed.taken_at.plus(1_000);
+        (fixture.plan(), fixture.waits_for("here/machine/masters-2"))
     };
-    let (plan, waits) = spoke(5_000);
+    let (plan, waits) = plan_with_heartbeat(5_000);
     assert_eq!((plan.progress(), plan.steps.len()), (Progress::Pending, 0), "{:#?}", plan.blocked);
-    assert_eq!(waits, "masters-2 to be heard again, or to be silent");
-    assert!(plan.wake_at.is_some(), "it is asked again when it counts as silent");
-    // Its place hides it: somebody has to look why.
-    let (plan, _) = spoke(-500);
-    let debt = plan.debt.iter().find(|debt| debt.subject.to_string() == "masters-2").expect("it is said");
-    assert_eq!((plan.progress(), debt.area), (Progress::Partial, Area::Boot));
-    assert!(debt.reason.to_string().contains("its agent is heard"), "{debt:?}");
-    let (plan, _) = spoke(60_000);
-    assert!(
-        plan.steps.iter().any(|step| step.reason.to_string().contains("asked to expel masters-2")),
-        "{:?}",
-        plan.steps
-    );
+    assert_eq!(waits, "masters-2 to send another heartbeat or time out");
+    assert!(plan.wake_at.is_some(), "the planner wakes up at the heartbeat timeout");
+    // The node is alive but the provider does not list its machine. The operator must investigate.
+    let (plan, _) = plan_with_heartbeat(-500);
+    let failure = plan
+        .failures
+        .iter()
+        .find(|failure| failure.subject.to_string() == "masters-2")
+        .expect("the failure is reported");
+    assert_eq!((plan.progress(), failure.area), (Progress::Partial, FailureArea::Boot));
+    assert!(failure.reason.to_string().contains("its agent still sends heartbeats"), "{failure:?}");
+    let (plan, _) = plan_with_heartbeat(60_000);
+    let is_removal_of_masters_2 = |reason: &castrum_planner::plan::StepReason| {
+        matches!(reason, castrum_planner::plan::StepReason::MemberChangeRequested { .. })
+            && reason.to_string().ends_with("will remove masters-2")
+    };
+    assert!(plan.steps.iter().any(|step| is_removal_of_masters_2(&step.reason)), "{:?}", plan.steps);
 }
 
 #[test]
-fn what_stands_on_something_that_does_not_come_is_not_waited_for() {
+fn dependents_of_a_failed_resource_are_not_awaited() {
     let lost = |kind, resource: &str| {
-        let mut sketch = Sketch::empty(&small(1).cloud());
+        let mut fixture = PlanFixture::empty(&small(1).cloud());
         let path = ResourcePath { site: site(), kind, name: resource.to_owned() };
-        let failed = Failed { message: "no room".to_owned(), at: None, retry_at: None };
-        sketch.observed.failed(&StepId::Ensure { path }, failed, sketch.now);
-        let awaited = sketch.plan().blocked.into_iter().filter(|blocked| !blocked.by_debt);
+        let failed = FailedAttempt { message: "out of capacity".to_owned(), call: None, retry_at: None };
+        fixture.observed.record_failure(&StepId::Ensure { path }, failed, fixture.now);
+        let awaited = fixture.plan().blocked.into_iter().filter(|blocked| !blocked.stalled);
         awaited.map(|blocked| blocked.subject.to_string()).collect::<Vec<_>>()
     };
-    let kept = lost(ResourceKind::Network, "nodes");
+    let pending = lost(ResourceKind::Network, "nodes");
     assert!(
-        !kept.iter().any(|subject| subject.contains("/firewall/") || subject.contains("/subnet/")),
-        "{kept:?}"
+        !pending.iter().any(|subject| subject.contains("/firewall/") || subject.contains("/subnet/")),
+        "{pending:?}"
     );
-    // A subnet without a way out is of no use, and neither is what is in it.
-    let kept = lost(ResourceKind::Address, "gateway-a");
-    assert!(!kept.iter().any(|subject| subject.ends_with("subnet/private-a")), "{kept:?}");
-    assert!(kept.iter().any(|subject| subject.contains("/firewall/")), "those still come: {kept:?}");
+    // A subnet is useless without its gateway, and so are the resources in it.
+    let pending = lost(ResourceKind::Address, "gateway-a");
+    assert!(!pending.iter().any(|subject| subject.ends_with("subnet/private-a")), "{pending:?}");
+    assert!(
+        pending.iter().any(|subject| subject.contains("/firewall/")),
+        "firewalls can still be created: {pending:?}"
+    );
 }
 
-/// Whatever is forgotten among the rules that end waits, no run goes on for ever.
+/// A backstop: a run ends even if the stall analysis misses a case. `tests/mutants/run.sh` runs this
+/// test again with that analysis disabled.
 #[test]
-fn a_run_ends_once_nothing_has_moved_for_longer_than_anything_may_take() {
-    let apply = |in_vain: bool| {
+fn run_ends_after_no_progress_for_the_longest_timeout() {
+    let apply = |deadlocked: bool| {
         let faults = Faults { denied: ["masters-2".to_owned()].into(), ..Faults::default() };
         on_sim(async move {
-            let rig = Rig::new(small(2), Settings { faults, ..Settings::default() });
-            let begun = rig.world.now();
-            let (outcome, _) = rig.apply().await.expect("rendered");
-            let (plan, took) = (outcome.plan, rig.world.now().since(begun) / 1000);
+            let harness = Harness::new(small(2), Settings { faults, ..Settings::default() });
+            let begun = harness.world.now();
+            let (outcome, _) = harness.apply().await.expect("rendered");
+            let (plan, took) = (outcome.plan, harness.world.now().since(begun) / 1000);
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", plan.blocked);
-            assert_eq!(plan.blocked.iter().any(|blocked| !blocked.by_debt), in_vain, "{:#?}", plan.blocked);
-            assert_eq!(took > u64::from(rig.desired().limits.longest_seconds()), in_vain, "{took} s");
+            assert_eq!(
+                plan.blocked.iter().any(|blocked| !blocked.stalled),
+                deadlocked,
+                "{:#?}",
+                plan.blocked
+            );
+            assert_eq!(
+                took > u64::from(harness.desired().limits.longest_wait_seconds()),
+                deadlocked,
+                "{took} s"
+            );
         });
     };
-    apply(false);
-    with(Bug::VainAwaited, || apply(true));
+    apply(std::env::var("CASTRUM_MUTANT").is_ok_and(|mutant| mutant == "deadlock-not-detected"));
 }
 
 #[test]
-fn whoever_is_pinned_first_founds_for_two_runs() {
+fn first_pinned_bootstrap_node_wins_between_concurrent_runs() {
     let (mut state, component): (_, ComponentName) = (small(1).lock.state, "pool".parse().expect("a name"));
     let mut set = |node: &NodeName, replaces: Option<&NodeName>| {
         let (node, replaces) = (node.clone(), replaces.cloned());
@@ -89,60 +105,63 @@ fn whoever_is_pinned_first_founds_for_two_runs() {
     assert_eq!(set(&name("masters-2"), None), name("masters-2"));
     assert_eq!(set(&name("masters-1"), None), name("masters-2"));
     let (other, gone) = (name("masters-3"), name("masters-1"));
-    assert_eq!(set(&other, Some(&gone)), name("masters-2"), "it is not that one");
+    assert_eq!(set(&other, Some(&gone)), name("masters-2"), "the replaced node is not the pinned one");
     assert_eq!(set(&other, Some(&name("masters-2"))), other);
 }
 
 #[test]
-fn a_member_that_its_place_does_not_show_yet_is_not_taken_for_dead() {
+fn member_missing_from_a_stale_observation_is_not_treated_as_dead() {
     for seed in 0..8 {
         on_sim(async {
             let faults = Faults { stale: 60_000, ..Faults::default() };
-            let rig = Rig::new(with_masters(5), Settings { seed, faults, ..Settings::default() });
-            rig.apply().await.expect("rendered");
-            let members = rig.project.lock().state.members().clone();
+            let harness = Harness::new(with_masters(5), Settings { seed, faults, ..Settings::default() });
+            harness.apply().await.expect("rendered");
+            let members = harness.project.lock().state.members().clone();
             tokio::time::sleep(std::time::Duration::from_secs(45)).await;
-            let (outcome, heard) = rig.apply().await.expect("rendered");
-            assert_eq!(rig.project.lock().state.members(), &members, "{:#?}", heard.started());
+            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            assert_eq!(harness.project.lock().state.members(), &members, "{:#?}", recorder.started());
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         });
     }
 }
 
 #[test]
-fn who_asks_to_stop_does_not_wait_for_a_place_that_is_late() {
+fn cancellation_does_not_wait_for_a_stale_provider() {
     on_sim(async {
         let faults = Faults { stale: 600_000, ..Faults::default() };
-        let rig = Rig::new(with_masters(5), Settings { faults, ..Settings::default() });
-        rig.apply().await.expect("rendered");
-        let (engine, heard, canceller) = rig.engine();
+        let harness = Harness::new(with_masters(5), Settings { faults, ..Settings::default() });
+        harness.apply().await.expect("rendered");
+        let (engine, recorder, canceller) = harness.engine();
         let begun = engine.clock.now();
         let stop = async {
             tokio::time::sleep(std::time::Duration::from_secs(5)).await;
             canceller.cancel();
         };
-        let (outcome, ()) = tokio::join!(engine.converge(rig.desired()), stop);
-        assert_eq!((outcome.expect("rendered").progress, heard.started()), (None, Vec::new()));
+        let (outcome, ()) = tokio::join!(engine.converge(harness.desired()), stop);
+        assert_eq!((outcome.expect("rendered").progress, recorder.started()), (None, Vec::new()));
         assert!(engine.clock.now().since(begun) < 60_000, "it waited");
-        let looks = heard.all().iter().filter(|event| matches!(event.what, What::Looked { .. })).count();
-        assert_eq!(looks, 1);
+        let observations =
+            recorder.all().iter().filter(|event| matches!(event.kind, EventKind::Refreshed { .. })).count();
+        assert_eq!(observations, 1);
     });
 }
 
 #[test]
-fn a_machine_that_is_made_anew_is_not_late_for_the_manifest_of_the_one_before() {
-    let (mut sketch, node) = (Sketch::whole(&small(1)), name("agents-1"));
-    sketch.says("agents-1", |status| {
+fn recreated_machine_does_not_inherit_the_ready_timeout() {
+    let (mut fixture, node) = (PlanFixture::converged(&small(1)), name("agents-1"));
+    fixture.edit_status("agents-1", |status| {
         (status.generation, status.content) = (0, None);
         status.components.clear();
     });
-    let first = (*sketch.observed.nodes[&node].heard.as_ref().expect("heard").status).clone();
-    sketch.now = sketch.now.plus(u64::from(sketch.desired.limits.settle_seconds) * 2_000);
-    for heard in sketch.observed.nodes.values_mut().filter_map(|seen| seen.heard.as_mut()) {
-        heard.at = sketch.now;
+    let first = (*fixture.observed.nodes[&node].heartbeat.as_ref().expect("a heartbeat").status).clone();
+    fixture.now = fixture.now.plus(u64::from(fixture.desired.limits.ready_seconds) * 2_000);
+    for heartbeat in
+        fixture.observed.nodes.values_mut().filter_map(|observed_node| observed_node.heartbeat.as_mut())
+    {
+        heartbeat.at = fixture.now;
     }
-    assert_ne!(sketch.plan().debt, [], "the same machine would be");
-    sketch.observed.made_anew(&node);
-    sketch.observed.hear(first, 0, sketch.now);
-    assert_eq!(sketch.plan().debt, []);
+    assert_ne!(fixture.plan().failures, [], "the original machine would time out");
+    fixture.observed.record_recreation(&node);
+    fixture.observed.record_status(first, 0, fixture.now);
+    assert_eq!(fixture.plan().failures, []);
 }

@@ -1,346 +1,381 @@
-//! Proof: what must hold at every moment of a plan, told before anything is touched; each rule refuses, and all of them agree
-//! with whoever tries every moment one by one.
+//! The disruption check: each rule rejects an unsafe plan before anything changes, and the check agrees with
+//! a brute-force model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::stack::{Class, Undo};
+use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 use castrum_planner::change::Change;
 use castrum_planner::forecast::forecast;
 use castrum_planner::plan::{Action, Forecast, Plan};
-use castrum_planner::safety::{Proof, Rule, prove};
+use castrum_planner::safety::{AvailabilityRule, DisruptionReport, check_disruption};
 use castrum_tests::cluster::Cluster;
-use castrum_tests::fixture::{Sketch, machine, name};
+use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::state::DesiredFixture as _;
 use proptest::prelude::*;
 use serde_json::json;
 
-/// So many masters, private and public agents.
-fn camp(masters: u32, agents: u32, edges: u32) -> Cluster {
+/// A cluster with the given numbers of masters, private agents and public agents.
+fn test_cluster(masters: u32, agents: u32, edges: u32) -> Cluster {
     Cluster::new(castrum_tests::stack::stack())
         .group("masters", Role::Master, masters)
         .group("agents", Role::Agent, agents)
         .group("edges", Role::PublicAgent, edges)
 }
 
-/// The same cluster as `sketch` shows, to be as `cluster` says.
-fn changed(sketch: &Sketch, cluster: &Cluster) -> Sketch {
-    let desired = cluster.desired().with_bootstrap_nodes(sketch.desired.state.bootstrap_nodes());
-    Sketch { desired, ..sketch.clone() }
+/// The observed state of `fixture`, with `cluster` as the desired state.
+fn changed(fixture: &PlanFixture, cluster: &Cluster) -> PlanFixture {
+    let desired = cluster.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
+    PlanFixture { desired, ..fixture.clone() }
 }
 
-fn foreseen(sketch: &Sketch) -> Forecast {
-    forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered")
+fn preview(fixture: &PlanFixture) -> Forecast {
+    forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered")
 }
 
-fn proof(sketch: &Sketch) -> Proof {
-    prove(&sketch.desired, &sketch.observed, &foreseen(sketch), &[], sketch.now)
+fn check_plan(fixture: &PlanFixture) -> DisruptionReport {
+    check_disruption(&fixture.desired, &fixture.observed, &preview(fixture), &[], fixture.now)
 }
 
-/// A whole cluster whose store, or everything on whose nodes, is to be changed.
-fn store_changes(masters: u32) -> Sketch {
-    let cluster = camp(masters, 2, 2);
-    changed(&Sketch::whole(&cluster), &cluster.clone().set("store", "quota", json!(11)))
+/// A converged cluster with a pending change to the store.
+fn store_changes(masters: u32) -> PlanFixture {
+    let cluster = test_cluster(masters, 2, 2);
+    changed(&PlanFixture::converged(&cluster), &cluster.clone().set("store", "quota", json!(11)))
 }
 
-fn all_change(cluster: &Cluster) -> Sketch {
-    changed(&Sketch::whole(cluster), &cluster.clone().set("runtime", "level", json!(2)))
+fn all_change(cluster: &Cluster) -> PlanFixture {
+    changed(&PlanFixture::converged(cluster), &cluster.clone().set("runtime", "level", json!(2)))
 }
 
-fn pause(sketch: &mut Sketch, node: &str) {
-    let seen = sketch.observed.resources.get_mut(&machine(node)).expect("it is there");
-    seen.machine.as_mut().expect("a machine").power = PowerState::Paused;
+fn pause(fixture: &mut PlanFixture, node: &str) {
+    let observed_resource = fixture.observed.resources.get_mut(&machine(node)).expect("it is there");
+    observed_resource.machine.as_mut().expect("a machine").power = PowerState::Paused;
 }
 
-fn switch_off(sketch: &mut Sketch, node: &str) {
-    let seen = sketch.observed.resources.get_mut(&machine(node)).expect("it is there");
-    seen.machine.as_mut().expect("a machine").power = PowerState::Off;
+fn switch_off(fixture: &mut PlanFixture, node: &str) {
+    let observed_resource = fixture.observed.resources.get_mut(&machine(node)).expect("it is there");
+    observed_resource.machine.as_mut().expect("a machine").power = PowerState::Off;
 }
 
-fn told(proof: &Proof) -> Vec<String> {
-    proof.breaches.iter().map(|breach| format!("{breach}\n  {}", breach.remedy)).collect()
+fn violation_texts(report: &DisruptionReport) -> Vec<String> {
+    report.violations.iter().map(|violation| format!("{violation}\n  {}", violation.hint)).collect()
 }
 
-fn noticed(proof: &Proof) -> Vec<&str> {
-    proof.notices.iter().map(|notice| notice.text.as_str()).collect()
+fn warning_texts(report: &DisruptionReport) -> Vec<&str> {
+    report.warnings.iter().map(|warning| warning.text.as_str()).collect()
 }
 
 #[test]
-fn a_master_that_is_away_leaves_none_of_three_to_be_changed() {
-    let mut sketch = store_changes(3);
-    assert!(proof(&sketch).holds());
-    pause(&mut sketch, "masters-3");
-    let refused = proof(&sketch);
+fn no_master_of_three_is_changed_while_one_is_down() {
+    let mut fixture = store_changes(3);
+    assert!(check_plan(&fixture).is_safe());
+    pause(&mut fixture, "masters-3");
+    let refused = check_plan(&fixture);
     assert_eq!(
-        told(&refused),
+        violation_texts(&refused),
         [
-            "masters-3 is away already (its machine is paused); with masters-1 taken down as well, store has 1 of 3 masters, and 2 \
-          are needed\n  bring masters-3 back first, or replace it with `castrum node replace`, and apply then; `castrum status` says what is wrong"
+            "masters-3 is already down (its machine is paused); with masters-1 taken down as well, store has only 1 \
+             of 3 masters, but quorum needs 2\n  bring masters-3 back or replace it with `castrum node replace`, \
+             then apply again; `castrum status` shows what is wrong"
         ]
     );
-    assert_eq!((refused.breaches[0].rule, refused.breaches[0].round), (Rule::Quorum, None));
-    // Of two that are away nothing is left to break.
-    pause(&mut sketch, "masters-2");
-    assert!(proof(&sketch).holds(), "{:#?}", proof(&sketch));
-    // What of it only is ill and stands beside the store keeps others waiting, and breaks nothing.
-    let mut sketch = store_changes(3);
-    sketch.phase("masters-3", "gauge", Phase::Failing);
-    sketch.now = sketch.now.plus(1_000_000);
-    let now = sketch.now;
-    for seen in sketch.observed.nodes.values_mut() {
-        seen.heard.as_mut().expect("heard").at = now;
+    assert_eq!((refused.violations[0].rule, refused.violations[0].round), (AvailabilityRule::Quorum, None));
+    // With two masters down, there is no quorum left to lose.
+    pause(&mut fixture, "masters-2");
+    assert!(check_plan(&fixture).is_safe(), "{:#?}", check_plan(&fixture));
+    // An unhealthy component other than the store delays the rollout, but is not a violation.
+    let mut fixture = store_changes(3);
+    fixture.set_phase("masters-3", "gauge", Phase::Failing);
+    fixture.now = fixture.now.plus(1_000_000);
+    let now = fixture.now;
+    for observed_node in fixture.observed.nodes.values_mut() {
+        observed_node.heartbeat.as_mut().expect("a heartbeat").at = now;
     }
-    assert!(proof(&sketch).holds(), "{:#?}", proof(&sketch));
+    assert!(check_plan(&fixture).is_safe(), "{:#?}", check_plan(&fixture));
 }
 
 #[test]
-fn of_five_masters_one_more_may_fail_at_every_moment() {
-    let mut sketch = store_changes(5);
-    assert!(noticed(&proof(&sketch)).is_empty() && proof(&sketch).holds());
-    pause(&mut sketch, "masters-4");
-    let refused = proof(&sketch);
-    assert_eq!(refused.breaches[0].rule, Rule::OneMoreFailure);
+fn five_masters_must_tolerate_one_more_failure_throughout() {
+    let mut fixture = store_changes(5);
+    assert!(warning_texts(&check_plan(&fixture)).is_empty() && check_plan(&fixture).is_safe());
+    pause(&mut fixture, "masters-4");
+    let refused = check_plan(&fixture);
+    assert_eq!(refused.violations[0].rule, AvailabilityRule::OneMoreFailure);
     assert!(
-        told(&refused)[0].contains(
-            "masters-4 is away already (its machine is paused); with masters-1 taken down as well, store has 3 of 5 masters, and \
-             bears no further failure"
+        violation_texts(&refused)[0].contains(
+            "masters-4 is already down (its machine is paused); with masters-1 taken down as well, store has only 3 \
+             of 5 masters and tolerates no further failure"
         ),
         "{:#?}",
-        told(&refused)
+        violation_texts(&refused)
     );
 }
 
 #[test]
-fn what_a_cluster_is_too_small_for_is_said_and_not_refused() {
-    let said = |cluster: &Cluster| {
-        let proof = proof(&all_change(cluster));
-        assert!(proof.holds(), "{proof:#?}");
-        noticed(&proof).join("\n")
+fn unavoidable_disruption_in_a_small_cluster_is_only_a_warning() {
+    let warnings = |cluster: &Cluster| {
+        let report = check_plan(&all_change(cluster));
+        assert!(report.is_safe(), "{report:#?}");
+        warning_texts(&report).join("\n")
     };
     let store = |masters| {
-        let proof = proof(&store_changes(masters));
-        assert!(proof.holds(), "{proof:#?}");
-        noticed(&proof).join("\n")
+        let report = check_plan(&store_changes(masters));
+        assert!(report.is_safe(), "{report:#?}");
+        warning_texts(&report).join("\n")
     };
-    assert_eq!(store(1), "there is a single master: its change interrupts store");
-    assert_eq!(store(2), "of two masters both are needed: the change of each interrupts store");
+    assert_eq!(store(1), "there is only one master, so changing it interrupts store");
+    assert_eq!(store(2), "with two masters the quorum needs both, so changing either interrupts store");
     for masters in [3, 4] {
         assert_eq!(
             store(masters),
-            "store bears no further failure while one of the masters is changed; with five masters, it would"
+            "store tolerates no further failure while a master is being changed; with five masters, it would"
         );
     }
     assert_eq!(store(5), "");
     assert_eq!(
-        said(&camp(3, 1, 1)),
-        "edges-1 is the only public agent: nobody serves while it is changed\nthe groups agents, edges have one node each: what \
-         runs only there is away while it is changed"
+        warnings(&test_cluster(3, 1, 1)),
+        "edges-1 is the only public agent, so public traffic is interrupted while it is changed\ngroups agents, \
+         edges have one node each, so workloads that run only there are down while that node is changed"
     );
 }
 
 #[test]
 fn public_agents_are_not_changed_below_their_minimum() {
-    let cluster = camp(3, 2, 3).limits(|limits| limits.public_minimum = Some(2));
-    let mut sketch = all_change(&cluster);
-    assert!(proof(&sketch).holds());
-    pause(&mut sketch, "edges-2");
-    let refused = proof(&sketch);
+    let cluster = test_cluster(3, 2, 3).limits(|limits| limits.min_available = Some(2));
+    let mut fixture = all_change(&cluster);
+    assert!(check_plan(&fixture).is_safe());
+    pause(&mut fixture, "edges-2");
+    let refused = check_plan(&fixture);
     assert_eq!(
-        told(&refused),
+        violation_texts(&refused),
         [
-            "edges-2 is away already (its machine is paused); with edges-1 taken down as well, 1 public agents serve, and 2 must\n  \
-          bring edges-2 back first, or replace it with `castrum node replace`, and apply then; `castrum status` says what is wrong"
+            "edges-2 is already down (its machine is paused); with edges-1 taken down as well, only 1 public agents \
+             would be available, but the minimum is 2\n  bring edges-2 back or replace it with `castrum node \
+             replace`, then apply again; `castrum status` shows what is wrong"
         ]
     );
-    let lower = cluster.limits(|limits| limits.public_minimum = Some(1)).set("runtime", "level", json!(2));
-    assert!(proof(&changed(&sketch, &lower)).holds());
+    let lower = cluster.limits(|limits| limits.min_available = Some(1)).set("runtime", "level", json!(2));
+    assert!(check_plan(&changed(&fixture, &lower)).is_safe());
 }
 
 #[test]
-fn whoever_serves_goes_only_when_those_that_are_to_serve_do() {
-    let whole = Sketch::whole(&camp(3, 2, 2));
+fn serving_nodes_are_removed_only_after_their_replacements_serve() {
+    let converged = PlanFixture::converged(&test_cluster(3, 2, 2));
     let renamed = Cluster::new(castrum_tests::stack::stack())
         .group("masters", Role::Master, 3)
         .group("workers", Role::Agent, 2)
         .group("ways", Role::PublicAgent, 2);
-    let renamed = changed(&whole, &renamed);
-    assert!(
-        proof(&renamed).holds(),
-        "whoever leaves is seen off first, and those that are to serve do by then"
-    );
-    let refused = proven(&renamed, &joined(&foreseen(&renamed)));
-    let rules: Vec<Rule> = refused.breaches.iter().map(|breach| breach.rule).collect();
-    assert_eq!(rules, [Rule::PublicMinimum, Rule::Agents], "{:#?}", told(&refused));
+    let renamed = changed(&converged, &renamed);
+    assert!(check_plan(&renamed).is_safe(), "old nodes are decommissioned only after the new ones serve");
+    let refused = check_forecast(&renamed, &merge_all_rounds(&preview(&renamed)));
+    let rules: Vec<AvailabilityRule> = refused.violations.iter().map(|violation| violation.rule).collect();
     assert_eq!(
-        told(&refused)[1],
-        "workers-1, workers-2 are away already (its machine is not there); with agents-1, agents-2 taken down as well, no private \
-         agent serves\n  remove what is to go only when workers-1, workers-2 serve: declare it as well until then, and apply"
+        rules,
+        [AvailabilityRule::MinAvailable, AvailabilityRule::Agents],
+        "{:#?}",
+        violation_texts(&refused)
     );
-    // Fewer of them are no trouble while one serves, and none at all was asked for.
-    assert!(proof(&changed(&whole, &camp(3, 1, 1))).holds());
+    assert_eq!(
+        violation_texts(&refused)[1],
+        "workers-1, workers-2 are already down (its machine does not exist); with agents-1, agents-2 taken down as \
+         well, no private agent would be available\n  keep the old nodes in the blueprint and apply; remove them \
+         only when workers-1, workers-2 are available"
+    );
+    // Scaling down is allowed while one node serves, and so is scaling to zero.
+    assert!(check_plan(&changed(&converged, &test_cluster(3, 1, 1))).is_safe());
     let none = Cluster::new(castrum_tests::stack::stack()).group("masters", Role::Master, 3);
-    assert!(proof(&changed(&whole, &none)).holds());
-    // The one that stays does not serve.
-    let mut ill = changed(&whole, &camp(3, 1, 1));
-    ill.phase("edges-1", "edge", Phase::Failing);
+    assert!(check_plan(&changed(&converged, &none)).is_safe());
+    // The remaining node does not serve.
+    let mut unhealthy = changed(&converged, &test_cluster(3, 1, 1));
+    unhealthy.set_phase("edges-1", "edge", Phase::Failing);
     assert_eq!(
-        told(&proven(&ill, &joined(&foreseen(&ill)))),
+        violation_texts(&check_forecast(&unhealthy, &merge_all_rounds(&preview(&unhealthy)))),
         [
-            "edges-1 is away already (edge is failing there); with edges-2 taken down as well, 0 public agents serve, and 1 must\n  \
-          remove what is to go only when edges-1 serves: declare it as well until then, and apply"
+            "edges-1 is already down (edge is failing there); with edges-2 taken down as well, only 0 public agents \
+             would be available, but the minimum is 1\n  keep the old nodes in the blueprint and apply; remove \
+             them only when edges-1 is available"
         ]
     );
 }
 
 #[test]
 fn a_group_that_is_spread_over_zones_serves_somewhere_and_no_zone_is_emptied() {
-    let cluster = camp(3, 2, 2).cloud();
-    let mut sketch = all_change(&cluster);
-    assert!(proof(&sketch).holds(), "{:#?}", proof(&sketch));
-    pause(&mut sketch, "agents-1");
+    let cluster = test_cluster(3, 2, 2).cloud();
+    let mut fixture = all_change(&cluster);
+    assert!(check_plan(&fixture).is_safe(), "{:#?}", check_plan(&fixture));
+    pause(&mut fixture, "agents-1");
     assert_eq!(
-        told(&proof(&sketch)),
+        violation_texts(&check_plan(&fixture)),
         [
-            "agents-1 is away already (its machine is paused); with agents-2 taken down as well, nobody of the group agents serves in \
-          any of its zones\n  bring agents-1 back first, or replace it with `castrum node replace`, and apply then; `castrum status` says what is wrong"
+            "agents-1 is already down (its machine is paused); with agents-2 taken down as well, no node of group \
+             agents would be available in any of its zones\n  bring agents-1 back or replace it with `castrum node \
+             replace`, then apply again; `castrum status` shows what is wrong"
         ]
     );
-    // Batches leave more than half of the group and somebody in each zone, by themselves.
-    let sketch = all_change(&camp(3, 8, 2).cloud());
-    let forecast = foreseen(&sketch);
-    let rounds: Vec<String> = forecast.rounds.iter().map(|round| given(round, "agents").join(" ")).collect();
+    // The planner's own batches leave more than half of the group, and one node per zone, serving.
+    let fixture = all_change(&test_cluster(3, 8, 2).cloud());
+    let forecast = preview(&fixture);
+    let rounds: Vec<String> =
+        forecast.rounds.iter().map(|round| published_in(round, "agents").join(" ")).collect();
     let rounds: Vec<&str> = rounds.iter().map(String::as_str).filter(|round| !round.is_empty()).collect();
     let batches = ["agents-1", "agents-2 agents-3 agents-4", "agents-5 agents-6 agents-7", "agents-8"];
     assert_eq!(rounds, batches);
-    assert!(proof(&sketch).holds());
-    let refused = proven(&sketch, &joined(&forecast));
-    let zone = refused.breaches.iter().find(|breach| breach.rule == Rule::Zone);
-    assert!(zone.is_none(), "then nobody of the group is left at all");
-    assert!(refused.breaches.iter().any(|breach| breach.rule == Rule::Group), "{:#?}", told(&refused));
-    // One by one they may be the last in their zone: each has to be changed some time.
-    let mut one = all_change(&camp(3, 4, 2).cloud());
+    assert!(check_plan(&fixture).is_safe());
+    let refused = check_forecast(&fixture, &merge_all_rounds(&forecast));
+    let zone = refused.violations.iter().find(|violation| violation.rule == AvailabilityRule::Zone);
+    assert!(zone.is_none(), "the group rule applies instead");
+    assert!(
+        refused.violations.iter().any(|violation| violation.rule == AvailabilityRule::Group),
+        "{:#?}",
+        violation_texts(&refused)
+    );
+    // The last serving node of a zone may be changed on its own, because every node must be changed
+    // eventually.
+    let mut one = all_change(&test_cluster(3, 4, 2).cloud());
     pause(&mut one, "agents-1");
-    assert!(proof(&one).holds(), "{:#?}", told(&proof(&one)));
+    assert!(check_plan(&one).is_safe(), "{:#?}", violation_texts(&check_plan(&one)));
 }
 
 #[test]
-fn of_a_group_of_private_agents_half_go_on_serving() {
-    let sketch = all_change(&camp(3, 5, 2));
-    let forecast = foreseen(&sketch);
-    let counts: Vec<usize> = forecast.rounds.iter().map(|round| given(round, "agents").len()).collect();
-    let batch = counts.iter().position(|count| *count == 2).expect("as many as leave two, and one more");
+fn half_of_a_private_agent_group_keeps_serving() {
+    let fixture = all_change(&test_cluster(3, 5, 2));
+    let forecast = preview(&fixture);
+    let counts: Vec<usize> =
+        forecast.rounds.iter().map(|round| published_in(round, "agents").len()).collect();
+    let batch =
+        counts.iter().position(|count| *count == 2).expect("a batch of two leaves two serving and one spare");
     let merges: Vec<bool> = (0..counts.len()).map(|at| at > batch).collect();
     assert_eq!(
-        told(&proven(&sketch, &merged(&forecast, &merges)))[0],
-        "with agents-2, agents-3, agents-4 and 1 more taken down at once, 1 of 5 nodes of the group agents serve, and 2 must, also when \
-         one more fails\n  change fewer of them at once"
+        violation_texts(&check_forecast(&fixture, &merged(&forecast, &merges)))[0],
+        "with agents-2, agents-3, agents-4 and 1 more taken down at once, only 1 of 5 nodes of group agents would \
+         be available, but the minimum is 2, plus one spare in case another fails\n  change fewer nodes at once"
     );
-    // Of two with one that is dead, nobody would be left.
-    let mut two = all_change(&camp(3, 2, 2));
+    // With one of two agents down, no agent would be left.
+    let mut two = all_change(&test_cluster(3, 2, 2));
     pause(&mut two, "agents-1");
-    let fails =
-        "with agents-2 taken down as well, nobody of the group agents serves\n  bring agents-1 back first";
-    assert!(told(&proof(&two))[0].contains(fails), "{:#?}", told(&proof(&two)));
-    let mut four = all_change(&camp(3, 4, 2));
+    let fails = "with agents-2 taken down as well, no node of group agents would be available\n  bring agents-1 back or \
+         replace it";
+    assert!(
+        violation_texts(&check_plan(&two))[0].contains(fails),
+        "{:#?}",
+        violation_texts(&check_plan(&two))
+    );
+    let mut four = all_change(&test_cluster(3, 4, 2));
     pause(&mut four, "agents-1");
     pause(&mut four, "agents-2");
-    assert!(proof(&four).holds(), "{:#?}", told(&proof(&four)));
+    assert!(check_plan(&four).is_safe(), "{:#?}", violation_texts(&check_plan(&four)));
 }
 
 #[test]
-fn no_more_agents_are_changed_at_once_than_the_limit_says() {
-    let cluster = camp(3, 8, 2).limits(|limits| limits.agents_at_once = 3);
-    let sketch = all_change(&cluster);
-    assert!(proof(&sketch).holds());
-    let refused = proven(&sketch, &joined(&foreseen(&sketch)));
-    let batch = refused.breaches.iter().find(|breach| breach.rule == Rule::Batch).expect("refused");
+fn batch_larger_than_max_unavailable_is_refused() {
+    let cluster = test_cluster(3, 8, 2).limits(|limits| limits.max_unavailable = 3);
+    let fixture = all_change(&cluster);
+    assert!(check_plan(&fixture).is_safe());
+    let refused = check_forecast(&fixture, &merge_all_rounds(&preview(&fixture)));
+    let batch = refused
+        .violations
+        .iter()
+        .find(|violation| violation.rule == AvailabilityRule::Batch)
+        .expect("refused");
     assert_eq!(
         batch.to_string(),
-        "with agents-1, agents-2, agents-3 and 7 more taken down at once, 10 agents are changed, and `rollout.maxUnavailable` is 3"
+        "with agents-1, agents-2, agents-3 and 7 more taken down at once, 10 agents would be updating, but \
+         `rollout.maxUnavailable` is 3"
     );
-    let masters = refused.breaches.iter().find(|breach| breach.rule == Rule::Quorum);
+    let masters = refused.violations.iter().find(|violation| violation.rule == AvailabilityRule::Quorum);
     assert!(masters.is_none(), "the store is not changed");
 }
 
 #[test]
-fn masters_that_would_go_together_are_refused_whoever_planned_it() {
-    let sketch = store_changes(3);
-    let refused = proven(&sketch, &joined(&foreseen(&sketch)));
+fn restarting_all_masters_at_once_is_refused() {
+    let fixture = store_changes(3);
+    let refused = check_forecast(&fixture, &merge_all_rounds(&preview(&fixture)));
     assert_eq!(
-        told(&refused),
+        violation_texts(&refused),
         [
-            "with masters-1, masters-2, masters-3 taken down at once, store has 0 of 3 masters, and 2 are needed\n  change one after \
-          the other"
+            "with masters-1, masters-2, masters-3 taken down at once, store has only 0 of 3 masters, but quorum \
+             needs 2\n  change the nodes one at a time"
         ]
     );
-    assert_eq!(refused.breaches[0].round, Some(1));
+    assert_eq!(refused.violations[0].round, Some(1));
 }
 
 #[test]
-fn what_only_brings_up_is_never_refused() {
-    let cluster = camp(3, 2, 2);
-    assert!(proof(&Sketch::empty(&cluster)).holds(), "a first install");
-    let whole = Sketch::whole(&cluster);
+fn plans_that_only_start_or_repair_nodes_are_never_refused() {
+    let cluster = test_cluster(3, 2, 2);
+    assert!(check_plan(&PlanFixture::empty(&cluster)).is_safe(), "a first install");
+    let converged = PlanFixture::converged(&cluster);
     for nodes in [
         &["masters-1"][..],
         &["masters-1", "masters-2", "masters-3"],
         &["agents-1", "agents-2", "edges-1", "edges-2"],
     ] {
-        let mut sketch = whole.clone();
+        let mut fixture = converged.clone();
         for node in nodes {
-            switch_off(&mut sketch, node);
+            switch_off(&mut fixture, node);
         }
-        let forecast = foreseen(&sketch);
-        assert!(!forecast.rounds[0].steps.is_empty() && proof(&sketch).holds(), "{:#?}", proof(&sketch));
+        let forecast = preview(&fixture);
+        assert!(
+            !forecast.rounds[0].steps.is_empty() && check_plan(&fixture).is_safe(),
+            "{:#?}",
+            check_plan(&fixture)
+        );
     }
-    let mut gone = whole.clone();
+    let mut gone = converged.clone();
     for node in ["agents-1", "edges-2"] {
-        gone.observed.gone(&machine(node));
+        gone.observed.record_deletion(&machine(node));
         gone.observed.nodes.remove(&name(node));
     }
-    assert!(proof(&gone).holds());
-    // What is off is brought up first, and what is changed afterwards finds it serving.
-    let mut sketch = store_changes(3);
-    switch_off(&mut sketch, "masters-2");
-    assert!(proof(&sketch).holds(), "{:#?}", told(&proof(&sketch)));
-    // A change that may mend it goes to the one that is ill.
-    let mut sketch = store_changes(3);
-    sketch.phase("masters-2", "store", Phase::Failing);
-    assert!(proof(&sketch).holds(), "{:#?}", told(&proof(&sketch)));
+    assert!(check_plan(&gone).is_safe());
+    // A powered-off master is started first, so it serves before the others change.
+    let mut fixture = store_changes(3);
+    switch_off(&mut fixture, "masters-2");
+    assert!(check_plan(&fixture).is_safe(), "{:#?}", violation_texts(&check_plan(&fixture)));
+    // The unhealthy master gets the change first, because the change may fix it.
+    let mut fixture = store_changes(3);
+    fixture.set_phase("masters-2", "store", Phase::Failing);
+    assert!(check_plan(&fixture).is_safe(), "{:#?}", violation_texts(&check_plan(&fixture)));
 }
 
 #[test]
-fn what_is_taken_up_while_it_runs_takes_nothing_down() {
-    let mut sketch = store_changes(3);
-    pause(&mut sketch, "masters-3");
+fn live_and_reload_changes_are_not_disruptive() {
+    let mut fixture = store_changes(3);
+    pause(&mut fixture, "masters-3");
     let store: ComponentName = "store".parse().expect("a name");
     let change = |class| Change {
         component: store.clone(),
         nodes: BTreeMap::new(),
         class,
-        undo: Undo::Reversible,
+        reversibility: Reversibility::Reversible,
         differences: Vec::new(),
     };
     let holds = |class| {
-        prove(&sketch.desired, &sketch.observed, &foreseen(&sketch), &[change(class)], sketch.now).holds()
+        check_disruption(
+            &fixture.desired,
+            &fixture.observed,
+            &preview(&fixture),
+            &[change(class)],
+            fixture.now,
+        )
+        .is_safe()
     };
-    assert!(holds(Class::Live) && holds(Class::Reload) && !holds(Class::Restart));
+    assert!(holds(ChangeClass::Live) && holds(ChangeClass::Reload) && !holds(ChangeClass::Restart));
 }
 
-fn proven(sketch: &Sketch, forecast: &Forecast) -> Proof {
-    prove(&sketch.desired, &sketch.observed, forecast, &[], sketch.now)
+fn check_forecast(fixture: &PlanFixture, forecast: &Forecast) -> DisruptionReport {
+    check_disruption(&fixture.desired, &fixture.observed, forecast, &[], fixture.now)
 }
 
-/// The same with all rounds at once.
-fn joined(forecast: &Forecast) -> Forecast {
+/// Merges all rounds of a preview into one.
+fn merge_all_rounds(forecast: &Forecast) -> Forecast {
     let steps = forecast.rounds.iter().flat_map(|round| round.steps.clone()).collect();
     Forecast { rounds: vec![Plan { steps, ..Plan::default() }], ..forecast.clone() }
 }
 
-/// The nodes of a group that a round gives a manifest.
-fn given(round: &Plan, group: &str) -> Vec<String> {
+/// The nodes of `group` that receive a manifest in `round`.
+fn published_in(round: &Plan, group: &str) -> Vec<String> {
     let nodes = round.steps.iter().filter_map(|step| match &step.action {
         Action::Publish { manifest, .. } => Some(manifest.node.to_string()),
         _ => None,
@@ -348,31 +383,33 @@ fn given(round: &Plan, group: &str) -> Vec<String> {
     nodes.filter(|node| node.starts_with(group)).collect()
 }
 
-/// What of the world matters here, in the plainest way: by node, what it holds and whether that serves.
+/// A minimal model of the cluster: for each node and component, the applied digest and whether it serves.
 #[derive(Clone)]
-struct Plain {
+struct ClusterModel {
     nodes: BTreeMap<NodeName, BTreeMap<ComponentName, (String, bool)>>,
 }
 
-/// What an enumeration finds, without words.
-type Found = BTreeSet<(Rule, String)>;
+/// Violations, each as a rule and its subject.
+type Violations = BTreeSet<(AvailabilityRule, String)>;
 
-impl Plain {
-    fn of(sketch: &Sketch) -> Self {
-        let silence = u64::from(sketch.desired.limits.silence_seconds) * 1000;
+impl ClusterModel {
+    fn from_fixture(fixture: &PlanFixture) -> Self {
+        let timeout_ms = u64::from(fixture.desired.limits.heartbeat_seconds) * 1000;
         let node = |(name, node): (&NodeName, &castrum_planner::desired::DesiredNode)| {
-            let machine = sketch.observed.resources.get(&node.machine).and_then(|seen| seen.machine.as_ref());
+            let machine =
+                fixture.observed.resources.get(&node.machine).and_then(|entry| entry.machine.as_ref());
             let runs =
                 machine.is_none_or(|machine| matches!(machine.power, PowerState::On | PowerState::Unknown));
-            let heard = sketch.observed.nodes.get(name).and_then(|seen| seen.heard.as_ref());
-            let near = heard.is_some_and(|heard| heard.at.plus(silence) > sketch.now) && runs;
-            let serves = |phase| near && matches!(phase, Phase::Healthy | Phase::Settling);
-            let held = heard.into_iter().flat_map(|heard| &heard.status.components);
-            let held =
-                held.map(|(c, status)| (c.clone(), (status.applied.to_string(), serves(status.phase))));
-            (name.clone(), held.collect())
+            let heartbeat = fixture.observed.nodes.get(name).and_then(|entry| entry.heartbeat.as_ref());
+            let reachable =
+                heartbeat.is_some_and(|heartbeat| heartbeat.at.plus(timeout_ms) > fixture.now) && runs;
+            let serves = |phase| reachable && matches!(phase, Phase::Healthy | Phase::Settling);
+            let installed = heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.components);
+            let installed =
+                installed.map(|(c, status)| (c.clone(), (status.applied.to_string(), serves(status.phase))));
+            (name.clone(), installed.collect())
         };
-        Self { nodes: sketch.desired.nodes.iter().map(node).collect() }
+        Self { nodes: fixture.desired.nodes.iter().map(node).collect() }
     }
 
     fn serves(&self, node: &NodeName) -> bool {
@@ -390,37 +427,41 @@ impl Plain {
     }
 }
 
-fn stands_on(sketch: &Sketch, name: &ComponentName, below: &ComponentName) -> bool {
-    let requires = sketch.desired.renderer.requires(name);
-    name == below || requires.iter().any(|required| stands_on(sketch, required, below))
+fn depends_on(fixture: &PlanFixture, name: &ComponentName, below: &ComponentName) -> bool {
+    let requires = fixture.desired.renderer.requires(name);
+    name == below || requires.iter().any(|required| depends_on(fixture, required, below))
 }
 
-/// Whom a round changes, with what of it is interrupted.
-fn hand(sketch: &Sketch, world: &Plain, round: &Plan) -> Vec<(NodeName, BTreeSet<ComponentName>)> {
+/// The nodes that a round changes, each with its interrupted components.
+fn disrupted_nodes(
+    fixture: &PlanFixture,
+    world: &ClusterModel,
+    round: &Plan,
+) -> Vec<(NodeName, BTreeSet<ComponentName>)> {
     let publishes = round.steps.iter().filter_map(|step| match &step.action {
         Action::Publish { manifest, .. } => Some(manifest),
         _ => None,
     });
-    let hand = publishes.map(|manifest| {
-        let held = &world.nodes[&manifest.node];
+    let disrupted = publishes.map(|manifest| {
+        let installed = &world.nodes[&manifest.node];
         let differs = |c: &&castrum_model::manifest::ComponentManifest| {
-            held.get(&c.name).is_some_and(|(applied, _)| *applied != c.digest.to_string())
+            installed.get(&c.name).is_some_and(|(applied, _)| *applied != c.digest.to_string())
         };
         let components = manifest.components.iter().map(AsRef::as_ref);
         let differing: Vec<_> = components.filter(differs).map(|c| c.name.clone()).collect();
         let interrupted =
-            held.keys().filter(|name| differing.iter().any(|below| stands_on(sketch, name, below)));
+            installed.keys().filter(|name| differing.iter().any(|below| depends_on(fixture, name, below)));
         (manifest.node.clone(), interrupted.cloned().collect::<BTreeSet<_>>())
     });
-    hand.filter(|(_, interrupted)| !interrupted.is_empty()).collect()
+    disrupted.filter(|(_, interrupted)| !interrupted.is_empty()).collect()
 }
 
-fn nodes(sketch: &Sketch, role: Role) -> Vec<NodeName> {
-    sketch.desired.nodes.iter().filter(|(_, node)| node.role == role).map(|(name, _)| name.clone()).collect()
+fn nodes(fixture: &PlanFixture, role: Role) -> Vec<NodeName> {
+    fixture.desired.nodes.iter().filter(|(_, node)| node.role == role).map(|(name, _)| name.clone()).collect()
 }
 
-/// Whether the masters have a majority of a component, and whether they would after the failure of any one.
-fn quorum(world: &Plain, masters: &[NodeName], name: &ComponentName) -> (bool, bool) {
+/// Whether the masters have a quorum of a component, and whether they would keep it after any one failure.
+fn quorum(world: &ClusterModel, masters: &[NodeName], name: &ComponentName) -> (bool, bool) {
     let has = |node: &NodeName| world.nodes[node].get(name).is_some_and(|(_, serves)| *serves);
     let majority = |failed: Option<&NodeName>| {
         masters.iter().filter(|node| Some(*node) != failed && has(node)).count() * 2 > masters.len()
@@ -428,135 +469,151 @@ fn quorum(world: &Plain, masters: &[NodeName], name: &ComponentName) -> (bool, b
     (majority(None), masters.iter().all(|failed| majority(Some(failed))))
 }
 
-/// What breaks in one moment that could be kept: a cluster of which only one node is taken away keeps it.
-fn broken(sketch: &Sketch, world: &Plain, away: &[(NodeName, BTreeSet<ComponentName>)]) -> Found {
-    let (left, mut found) = (world.without(away), Found::new());
-    let masters = nodes(sketch, Role::Master);
+/// The avoidable violations while the nodes in `away` are down. A violation is unavoidable if taking down any
+/// single node causes it.
+fn broken(
+    fixture: &PlanFixture,
+    world: &ClusterModel,
+    away: &[(NodeName, BTreeSet<ComponentName>)],
+) -> Violations {
+    let (left, mut found) = (world.without(away), Violations::new());
+    let masters = nodes(fixture, Role::Master);
     let store: ComponentName = "store".parse().expect("a name");
     let (before, after) = (quorum(world, &masters, &store), quorum(&left, &masters, &store));
     let best = |needs_more: usize| masters.len().saturating_sub(1 + needs_more) * 2 > masters.len();
     if before.0 && !after.0 && best(0) {
-        found.insert((Rule::Quorum, store.to_string()));
+        found.insert((AvailabilityRule::Quorum, store.to_string()));
     } else if before.1 && after.0 && !after.1 && best(1) {
-        found.insert((Rule::OneMoreFailure, store.to_string()));
+        found.insert((AvailabilityRule::OneMoreFailure, store.to_string()));
     }
-    let public = nodes(sketch, Role::PublicAgent);
-    let serving = |world: &Plain, of: &[NodeName]| of.iter().filter(|node| world.serves(node)).count();
-    let least = sketch.desired.limits.public_least(public.len()).max(1);
+    let public = nodes(fixture, Role::PublicAgent);
+    let serving =
+        |world: &ClusterModel, members: &[NodeName]| members.iter().filter(|node| world.serves(node)).count();
+    let least = fixture.desired.limits.min_public_agents(public.len()).max(1);
     let (before, after) = (serving(world, &public), serving(&left, &public));
-    // While several are away, one more may fail.
+    // While several nodes are down, there must be room for one more failure.
     if public.len() > 1 && after < before && after < least + usize::from(before - after > 1) {
-        found.insert((Rule::PublicMinimum, String::new()));
+        found.insert((AvailabilityRule::MinAvailable, String::new()));
     }
-    for (group, zones) in parts(sketch) {
+    for (group, zones) in agents_by_group_and_zone(fixture) {
         let all: Vec<NodeName> = zones.values().flatten().cloned().collect();
-        let private = sketch.desired.nodes[&all[0]].role == Role::Agent;
+        let private = fixture.desired.nodes[&all[0]].role == Role::Agent;
         if all.len() == 1 || !(private || zones.len() > 1) {
             continue;
         }
         if serving(world, &all) > 0 && serving(&left, &all) == 0 {
-            found.insert((Rule::Group, group.clone()));
+            found.insert((AvailabilityRule::Group, group.clone()));
             continue;
         }
         let (before, after) = (serving(world, &all), serving(&left, &all));
         if private && before - after > 1 && after <= all.len() / 2 {
-            found.insert((Rule::Half, group.clone()));
+            found.insert((AvailabilityRule::Half, group.clone()));
         }
         for (zone, nodes) in &zones {
             if serving(world, nodes) > 1 && serving(&left, nodes) == 0 {
-                found.insert((Rule::Zone, format!("{group} {zone}")));
+                found.insert((AvailabilityRule::Zone, format!("{group} {zone}")));
             }
         }
     }
-    let agents = away.iter().filter(|(node, _)| sketch.desired.nodes[node].role != Role::Master).count();
-    if agents > sketch.desired.limits.agents_at_once as usize {
-        found.insert((Rule::Batch, String::new()));
+    let agents = away.iter().filter(|(node, _)| fixture.desired.nodes[node].role != Role::Master).count();
+    if agents > fixture.desired.limits.max_unavailable as usize {
+        found.insert((AvailabilityRule::Batch, String::new()));
     }
     found
 }
 
-/// By group of agents and zone, the nodes.
-fn parts(sketch: &Sketch) -> BTreeMap<String, BTreeMap<String, Vec<NodeName>>> {
+/// The agents, by group and zone.
+fn agents_by_group_and_zone(fixture: &PlanFixture) -> BTreeMap<String, BTreeMap<String, Vec<NodeName>>> {
     let mut parts: BTreeMap<String, BTreeMap<String, Vec<NodeName>>> = BTreeMap::new();
-    for (name, node) in sketch.desired.nodes.iter().filter(|(_, node)| node.role != Role::Master) {
-        let zone = sketch.desired.zone_of(node).unwrap_or_default().to_owned();
+    for (name, node) in fixture.desired.nodes.iter().filter(|(_, node)| node.role != Role::Master) {
+        let zone = fixture.desired.zone_of(node).unwrap_or_default().to_owned();
         parts.entry(node.group.to_string()).or_default().entry(zone).or_default().push(name.clone());
     }
     parts
 }
 
-/// Every subset of what each round changes, one by one.
-fn enumerated(sketch: &Sketch, forecast: &Forecast) -> Found {
-    let (mut world, mut found) = (Plain::of(sketch), Found::new());
+/// Finds violations by trying every subset of the nodes that each round changes.
+fn brute_force_violations(fixture: &PlanFixture, forecast: &Forecast) -> Violations {
+    let (mut world, mut found) = (ClusterModel::from_fixture(fixture), Violations::new());
     for round in &forecast.rounds {
-        let hand = hand(sketch, &world, round);
-        let mut at_once = Found::new();
-        for chosen in 0..1_u32 << hand.len() {
-            let away: Vec<_> = hand
+        let disrupted = disrupted_nodes(fixture, &world, round);
+        let mut at_once = Violations::new();
+        for chosen in 0..1_u32 << disrupted.len() {
+            let away: Vec<_> = disrupted
                 .iter()
                 .enumerate()
                 .filter(|(at, _)| chosen >> at & 1 == 1)
                 .map(|(_, one)| one.clone())
                 .collect();
-            at_once.extend(broken(sketch, &world, &away));
+            at_once.extend(broken(fixture, &world, &away));
         }
         found.extend(worst(&at_once));
         for step in &round.steps {
             if let Action::Publish { manifest, .. } = &step.action {
-                let whole =
+                let updated =
                     manifest.components.iter().map(|c| (c.name.clone(), (c.digest.to_string(), true)));
-                world.nodes.insert(manifest.node.clone(), whole.collect());
+                world.nodes.insert(manifest.node.clone(), updated.collect());
             }
         }
     }
     found
 }
 
-/// Of what breaks in one round, what is not merely on the way to worse.
-fn worst(found: &Found) -> Found {
-    let worse = |(rule, about): &(Rule, String)| match rule {
-        Rule::OneMoreFailure => found.contains(&(Rule::Quorum, about.clone())),
-        Rule::Half => found.contains(&(Rule::Group, about.clone())),
-        Rule::Zone => found.contains(&(Rule::Group, about.split(' ').next().unwrap_or_default().to_owned())),
+/// Drops the violations that a more severe violation of the same round implies.
+fn worst(found: &Violations) -> Violations {
+    let worse = |(rule, about): &(AvailabilityRule, String)| match rule {
+        AvailabilityRule::OneMoreFailure => found.contains(&(AvailabilityRule::Quorum, about.clone())),
+        AvailabilityRule::Half => found.contains(&(AvailabilityRule::Group, about.clone())),
+        AvailabilityRule::Zone => {
+            found.contains(&(AvailabilityRule::Group, about.split(' ').next().unwrap_or_default().to_owned()))
+        }
         _ => false,
     };
     found.iter().filter(|one| !worse(one)).cloned().collect()
 }
 
 #[derive(Debug, Clone)]
-enum Harm {
+enum NodeProblem {
     Paused(usize),
-    Silent(usize),
-    Ill(usize, usize),
+    Unreachable(usize),
+    Unhealthy(usize, usize),
 }
 
-fn a_harm() -> impl Strategy<Value = Harm> {
+fn any_problem() -> impl Strategy<Value = NodeProblem> {
     let n = any::<usize>;
     prop_oneof![
-        n().prop_map(Harm::Paused),
-        n().prop_map(Harm::Silent),
-        (n(), n()).prop_map(|(node, component)| Harm::Ill(node, component)),
+        n().prop_map(NodeProblem::Paused),
+        n().prop_map(NodeProblem::Unreachable),
+        (n(), n()).prop_map(|(node, component)| NodeProblem::Unhealthy(node, component)),
     ]
 }
 
-fn harm(sketch: &mut Sketch, harm: &Harm) {
-    let (Harm::Paused(n) | Harm::Silent(n) | Harm::Ill(n, _)) = harm;
-    let node = sketch.nodes()[n % sketch.desired.nodes.len()].clone();
-    match harm {
-        Harm::Paused(_) => pause(sketch, node.as_str()),
-        Harm::Silent(_) => {
-            let at = Timestamp(sketch.now.0 - 100_000);
-            sketch.observed.nodes.get_mut(&node).expect("known").heard.as_mut().expect("heard").at = at;
+fn inject(fixture: &mut PlanFixture, problem: &NodeProblem) {
+    let (NodeProblem::Paused(n) | NodeProblem::Unreachable(n) | NodeProblem::Unhealthy(n, _)) = problem;
+    let node = fixture.nodes()[n % fixture.desired.nodes.len()].clone();
+    match problem {
+        NodeProblem::Paused(_) => pause(fixture, node.as_str()),
+        NodeProblem::Unreachable(_) => {
+            let at = Timestamp(fixture.now.0 - 100_000);
+            fixture
+                .observed
+                .nodes
+                .get_mut(&node)
+                .expect("known")
+                .heartbeat
+                .as_mut()
+                .expect("a heartbeat")
+                .at = at;
         }
-        Harm::Ill(_, c) => {
-            let carried = &sketch.desired.carried[&sketch.desired.nodes[&node].role];
-            let component = carried[c % carried.len()].to_string();
-            sketch.phase(node.as_str(), &component, Phase::Failing);
+        NodeProblem::Unhealthy(_, c) => {
+            let components = &fixture.desired.role_components[&fixture.desired.nodes[&node].role];
+            let component = components[c % components.len()].to_string();
+            fixture.set_phase(node.as_str(), &component, Phase::Failing);
         }
     }
 }
 
-/// The same forecast with some rounds at once, as nobody would plan it.
+/// Merges some rounds of a preview, to produce plans that the planner would not make.
 fn merged(forecast: &Forecast, merges: &[bool]) -> Forecast {
     let mut rounds: Vec<Plan> = Vec::new();
     for (at, round) in forecast.rounds.iter().enumerate() {
@@ -568,37 +625,37 @@ fn merged(forecast: &Forecast, merges: &[bool]) -> Forecast {
     Forecast { rounds, ..forecast.clone() }
 }
 
-fn worlds(masters: u32, cloud: bool) -> Sketch {
-    let cluster =
-        camp(masters, 4, 3).limits(|limits| (limits.agents_at_once, limits.canary_seconds) = (2, 0));
+fn pending_rollout(masters: u32, cloud: bool) -> PlanFixture {
+    let cluster = test_cluster(masters, 4, 3)
+        .limits(|limits| (limits.max_unavailable, limits.min_ready_seconds) = (2, 0));
     let cluster = if cloud { cluster.cloud() } else { cluster };
     let next = cluster.clone().set("store", "quota", json!(11)).set("runtime", "level", json!(2));
-    changed(&Sketch::whole(&cluster), &next)
+    changed(&PlanFixture::converged(&cluster), &next)
 }
 
 thread_local! {
-    static WORLDS: Vec<Sketch> = [(1, false), (3, false), (3, true), (4, true), (5, false)].map(|(m, cloud)| worlds(m, cloud)).into();
+    static FIXTURES: Vec<PlanFixture> = [(1, false), (3, false), (3, true), (4, true), (5, false)].map(|(m, cloud)| pending_rollout(m, cloud)).into();
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_proof_finds_what_trying_every_moment_finds(
+    fn disruption_check_agrees_with_brute_force(
         world in 0..5_usize,
-        harms in proptest::collection::vec(a_harm(), 0..4),
+        problems in proptest::collection::vec(any_problem(), 0..4),
         merges in proptest::collection::vec(any::<bool>(), 0..8),
     ) {
-        let mut sketch = WORLDS.with(|worlds| worlds[world].clone());
-        for one in &harms {
-            harm(&mut sketch, one);
+        let mut fixture = FIXTURES.with(|worlds| worlds[world].clone());
+        for one in &problems {
+            inject(&mut fixture, one);
         }
-        let planned = foreseen(&sketch);
+        let planned = preview(&fixture);
         for forecast in [merged(&planned, &[]), merged(&planned, &merges)] {
-            let proof = proven(&sketch, &forecast);
-            let found: Found = proof.breaches.iter().map(|breach| (breach.rule, String::new())).collect();
-            let tried: Found = enumerated(&sketch, &forecast).into_iter().map(|(rule, _)| (rule, String::new())).collect();
-            prop_assert_eq!(found, tried, "{:#?}", told(&proof));
+            let report = check_forecast(&fixture, &forecast);
+            let found: Violations = report.violations.iter().map(|violation| (violation.rule, String::new())).collect();
+            let tried: Violations = brute_force_violations(&fixture, &forecast).into_iter().map(|(rule, _)| (rule, String::new())).collect();
+            prop_assert_eq!(found, tried, "{:#?}", violation_texts(&report));
         }
     }
 }

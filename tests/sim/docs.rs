@@ -1,152 +1,127 @@
-//! What is written about the project is true: commands parse, exit codes are the constants, files and tests exist.
+//! Checks the documentation against the code: commands, links, paths, test names and reference pages.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod reference;
+mod serde_types;
+
+use std::collections::BTreeSet;
 use std::fs;
+use std::path::PathBuf;
 
-use castrum::view::condition::Gate;
-use castrum::view::get::Subject;
+use castrum::view::condition::WaitCondition;
+use castrum::view::get::ListKind;
 
 use crate::markdown::{
-    backticked, commands, doubled, is_path, links, named_tests, root, rows, shell_words, table_numbers,
-    tests_in,
+    code_spans, commands, defines_test, entries, files, links, named_tests, read, root, shell_words,
 };
 
-const DOCUMENTS: [&str; 7] = [
-    "README.md",
-    "ARCHITECTURE.md",
-    "CHANGELOG.md",
-    "docs/testing.md",
-    "providers/CONTRACT.md",
-    "providers/PROTOCOL.md",
-    "providers/aws/README.md",
-];
+/// A code span that starts with one of these is a repository path.
+const PATH_PREFIXES: [&str; 7] =
+    [".ci/", "blueprints/", "docs/", "installer/", "node-agent/", "providers/", "tests/"];
 
-fn read(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+/// The path and text of every Markdown file in the root directory and under `docs/`.
+fn documents() -> Vec<(PathBuf, String)> {
+    let paths = [files(&root(), "md", 0), files(&root().join("docs"), "md", usize::MAX)].concat();
+    assert!(paths.len() > 10, "{paths:?}");
+    paths.iter().map(|path| (path.clone(), read(path))).collect()
 }
 
-fn documents() -> Vec<(&'static str, String)> {
-    DOCUMENTS.map(|path| (path, read(path))).into()
-}
-
-/// Whether the program understands the line, also where the command line takes any word.
-fn parses(line: &str) -> bool {
-    let Ok(matches) = castrum::command().try_get_matches_from(shell_words(line)) else { return false };
+/// Whether the CLI accepts a command line. A command that is only mentioned in prose may omit arguments.
+fn parses(line: &str, in_prose: bool) -> bool {
+    let matches = match castrum::command().try_get_matches_from(shell_words(line)) {
+        Ok(matches) => matches,
+        // `--help` and `--version` are the errors that go to standard output.
+        Err(error) => {
+            return !error.use_stderr() || (in_prose && format!("{:?}", error.kind()).contains("Missing"));
+        }
+    };
     let Some((command, arguments)) = matches.subcommand() else { return true };
-    let word = |name: &str| arguments.get_one::<String>(name).cloned().unwrap_or_default();
+    let value = |name: &str| arguments.get_one::<String>(name).cloned().unwrap_or_default();
     match command {
-        "get" => word("what").parse::<Subject>().is_ok(),
-        "wait-for" => word("gate").parse::<Gate>().is_ok(),
+        "get" => value("kind").parse::<ListKind>().is_ok(),
+        "wait-for" => value("condition").parse::<WaitCondition>().is_ok(),
         _ => true,
     }
 }
 
 #[test]
-fn every_command_line_parses() {
-    let lines: Vec<String> = documents().iter().flat_map(|(_, text)| commands(text)).collect();
-    assert!(lines.len() > 10, "{lines:?}");
-    let wrong: Vec<_> = lines.iter().filter(|line| !parses(line)).collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
-    assert!(!parses("castrum conjure") && !parses("castrum plan --sideways"));
-    assert!(!parses("castrum get nonsense") && !parses("castrum wait-for nonsense"));
-}
-
-#[test]
-fn every_command_is_in_the_readme() {
-    let readme = read("README.md");
-    let command = castrum::command();
-    let mut missing = Vec::new();
-    for subcommand in command.get_subcommands() {
-        let name = subcommand.get_name();
-        if !readme.contains(&format!("castrum {name}")) {
-            missing.push(name);
-        }
+fn commands_parse() {
+    let (mut count, mut invalid) = (0, Vec::new());
+    for (path, text) in documents() {
+        let blocks = commands(&text);
+        count += blocks.len();
+        let in_blocks = blocks.iter().map(String::as_str).filter(|line| !parses(line, false));
+        let in_prose = code_spans(&text).filter(|span| span.starts_with("castrum ") && !parses(span, true));
+        invalid.extend(in_blocks.chain(in_prose).map(|line| format!("{}: {line}", path.display())));
     }
-    assert!(missing.is_empty(), "{missing:?}");
+    assert!(count > 10, "only {count} commands were found");
+    assert!(invalid.is_empty(), "{invalid:#?}");
+    for line in ["castrum x", "castrum plan --x", "castrum get x", "castrum wait-for x"] {
+        assert!(!parses(line, true), "{line}");
+    }
 }
 
 #[test]
-fn exit_codes_are_the_constants() {
-    let source = read("installer/cli/src/cli/fault.rs");
-    let constant = |line: &str| line.split_once(": u8 = ")?.1.trim_end_matches(';').parse().ok();
-    let constants: BTreeSet<u16> = source.lines().filter_map(constant).collect();
-    let readme = read("README.md");
-    let table =
-        readme.split("## Exit codes").nth(1).expect("the section").split("\n## ").next().unwrap_or_default();
-    assert_eq!(table_numbers(table), constants);
-    assert_eq!(table_numbers("| code | x |\n|---|---|\n| 7 | y |\n"), BTreeSet::from([7]));
-}
-
-#[test]
-fn every_path_that_is_named_exists() {
+fn links_paths_and_named_tests_exist() {
     let mut missing = Vec::new();
-    for (document, text) in documents() {
-        let folder = root().join(document).parent().expect("a folder").to_owned();
+    for (path, text) in documents() {
+        let dir = path.parent().expect("a file has a directory");
+        let mut report = |target: &str| missing.push(format!("{}: {target}", path.display()));
         for link in links(&text) {
-            if !folder.join(&link).exists() {
-                missing.push(format!("{document}: ({link})"));
+            if !dir.join(link).exists() {
+                report(link);
             }
         }
-        for path in backticked(&text).filter(|word| is_path(word)) {
-            let file = path.split("::").next().unwrap_or(path);
-            if !root().join(file).exists() {
-                missing.push(format!("{document}: `{path}`"));
+        for span in code_spans(&text).filter(|span| !span.contains([' ', '*', '<', '{', '$', ':'])) {
+            if PATH_PREFIXES.iter().any(|prefix| span.starts_with(prefix)) && !root().join(span).exists() {
+                report(span);
             }
         }
-    }
-    assert!(missing.is_empty(), "{missing:#?}");
-    assert!(is_path("blueprints/src/nothing.rs") && is_path("Makefile") && !is_path(".castrum/keyring"));
-    assert_eq!(links("[a](b/c.md#d) [e](https://x)"), ["b/c.md"]);
-}
-
-#[test]
-fn every_test_that_is_named_exists() {
-    let (mut missing, mut known) = (Vec::new(), BTreeMap::new());
-    for (document, text) in documents() {
         for (file, test) in named_tests(&text) {
-            let there = known.entry(file.clone()).or_insert_with(|| {
-                fs::read_to_string(root().join(&file)).map(|text| tests_in(&text)).unwrap_or_default()
-            });
-            if !there.contains(&test) {
-                missing.push(format!("{document}: {file}::{test}"));
+            if !fs::read_to_string(root().join(file)).is_ok_and(|source| defines_test(&source, test)) {
+                report(&format!("{file}::{test}"));
             }
         }
     }
-    assert!(known.len() > 10, "{known:?}");
     assert!(missing.is_empty(), "{missing:#?}");
-    let source = "#[test]\nfn a() {}\nfn b() {}\n#[tokio::test(start_paused = true)]\nasync fn c() {}\n    (\"d\", d),\nfn d() {}\n";
-    assert_eq!(tests_in(source), ["a", "c", "d"].map(str::to_owned).into());
+    assert_eq!(links("[a](b/c.md#d) [e](https://x) [f](#g)"), ["b/c.md"]);
+    let source = "#[test]\nfn a() {\n}\n\nfn b() {\n}\n";
+    assert!(defines_test(source, "a") && !defines_test(source, "b"));
 }
 
-/// A claim without a test is a wish.
 #[test]
-fn every_invariant_and_every_must_names_its_test() {
-    for (document, heading) in
-        [("ARCHITECTURE.md", "## Invariants"), ("providers/CONTRACT.md", "## The MUSTs")]
+fn every_invariant_and_requirement_names_a_test() {
+    for (path, heading) in
+        [("ARCHITECTURE.md", "## Invariants"), ("docs/extending/provider-contract.md", "## Requirements")]
     {
-        let text = read(document);
-        let section =
-            text.split(heading).nth(1).expect("the section").split("\n## ").next().unwrap_or_default();
-        let rows = rows(section);
-        assert!(rows.len() > 8, "{document}: {} rows", rows.len());
-        let without: Vec<_> = rows.iter().filter(|row| named_tests(row).is_empty()).collect();
-        assert!(without.is_empty(), "{document}: {without:#?}");
+        let claims = entries(&read(path), heading);
+        assert!(claims.len() > 8, "{path}: {claims:#?}");
+        let untested: Vec<_> = claims.iter().filter(|claim| named_tests(claim).is_empty()).collect();
+        assert!(untested.is_empty(), "{path}: {untested:#?}");
     }
-    assert!(named_tests("| a | `tests/tests/docs.rs` |").is_empty());
 }
 
 #[test]
-fn the_glossary_has_one_entry_for_each_word() {
-    let text = read("ARCHITECTURE.md");
-    let section =
-        text.split("## Words").nth(1).expect("the section").split("\n## ").next().unwrap_or_default();
-    let entries = rows(section);
-    assert!(entries.len() > 10, "{entries:?}");
-    let words: Vec<String> = entries
-        .iter()
-        .flat_map(|row| row.trim_matches('|').split('|').next().unwrap_or_default().split(','))
-        .map(|word| word.trim().to_owned())
-        .collect();
-    assert_eq!(doubled(&words), Vec::<String>::new());
-    assert_eq!(doubled(&["a".into(), "b".into(), "a".into()]), ["a"]);
+fn exit_codes_match_the_source() {
+    let source = [read("installer/cli/src/exit.rs"), read("installer/engine/src/ops/error.rs")].concat();
+    let values = source.lines().filter_map(|line| line.split(" = ").nth(1));
+    let defined: BTreeSet<u8> =
+        values.filter_map(|value| value.trim_end_matches([',', ';']).parse().ok()).collect();
+    let rows = entries(&read("docs/reference/exit-codes.md"), "# Exit codes");
+    let documented: BTreeSet<u8> =
+        rows.iter().filter_map(|row| row.split('|').nth(1)?.trim().parse().ok()).collect();
+    assert_eq!(documented, defined);
+}
+
+#[test]
+fn reference_pages_are_up_to_date() {
+    for (name, page) in
+        [("cli", reference::cli()), ("blueprint", reference::blueprint()), ("stack", reference::stack())]
+    {
+        let path = root().join(format!("docs/reference/{name}.md"));
+        if std::env::var("UPDATE_DOCS").is_ok_and(|value| value == "1") {
+            fs::write(&path, &page).expect("the page is writable");
+        }
+        let is_current = read(&path) == page;
+        assert!(is_current, "{} is out of date: run `{}`", path.display(), reference::UPDATE_COMMAND);
+    }
 }

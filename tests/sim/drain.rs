@@ -1,19 +1,20 @@
-//! Agents are drained before that which their workload runs in is restarted, by themselves, and take workload again when all of
+//! An agent drains itself before it restarts a component that hosts workload, and accepts workload again once
 //! it is healthy.
 
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::Timestamp;
 use castrum_planner::lock::StateChange;
-use castrum_planner::plan::{Area, Progress};
-use castrum_provider_sim::{Component, Happened, Range, Settings};
+use castrum_planner::plan::{FailureArea, Progress};
+use castrum_provider_sim::{ComponentBehavior, Range, Settings, SimEventKind};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::fixture::name;
-use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::harness::{Harness, on_sim};
 use serde_json::json;
 
-/// Each node has three tasks, and each of them takes so long to end once the node is drained.
+/// Settings in which each node has three tasks, each taking `millis` milliseconds to end during a drain.
 fn tasks(millis: u64) -> Settings {
-    let component = Component { tasks: 3, end: Range::exactly(millis), ..Component::default() };
+    let component =
+        ComponentBehavior { tasks: 3, end: Range::exactly(millis), ..ComponentBehavior::default() };
     Settings { component, ..Settings::default() }
 }
 
@@ -21,75 +22,72 @@ fn changed(cluster: Cluster) -> Cluster {
     cluster.set("runtime", "level", json!(2))
 }
 
-/// What befell a node: what was granted it that it was not already, and what was restarted on it; with the time of each.
-fn told(rig: &Rig, node: &str) -> Vec<(String, Timestamp)> {
-    let of_node = rig.world.happenings().into_iter().filter(|happening| happening.node == name(node));
+/// The availability changes and restarts of a node, with their times.
+fn timeline(harness: &Harness, node: &str) -> Vec<(String, Timestamp)> {
+    let of_node = harness.world.events().into_iter().filter(|event| event.node == name(node));
     let mut last = None;
-    let told = of_node.filter_map(|happening| match happening.what {
-        Happened::Granted(_, want) if last.replace(want) == Some(want) => None,
-        Happened::Granted(_, want) => Some((want.to_string(), happening.at)),
-        Happened::Restarting(component, ..) => Some((format!("restart {component}"), happening.at)),
+    let entries = of_node.filter_map(|event| match event.kind {
+        SimEventKind::AvailabilitySet(_, want) if last.replace(want) == Some(want) => None,
+        SimEventKind::AvailabilitySet(_, want) => Some((want.to_string(), event.at)),
+        SimEventKind::Restarting(component, ..) => Some((format!("restart {component}"), event.at)),
         _ => None,
     });
-    told.collect()
+    entries.collect()
 }
 
-fn words(rig: &Rig, node: &str) -> Vec<String> {
-    told(rig, node).into_iter().map(|(word, _)| word).collect()
+fn history(harness: &Harness, node: &str) -> Vec<String> {
+    timeline(harness, node).into_iter().map(|(word, _)| word).collect()
 }
 
-/// A whole cluster in a world whose happenings are recorded from now on.
-async fn whole(cluster: Cluster, settings: Settings) -> Rig {
-    let mut rig = Rig::new(cluster.clone(), settings);
-    let (outcome, _) = rig.apply().await.expect("rendered");
+/// A converged cluster with a pending runtime change. Events are recorded from now on.
+async fn with_pending_change(cluster: Cluster, settings: Settings) -> Harness {
+    let mut harness = Harness::new(cluster.clone(), settings);
+    let (outcome, _) = harness.apply().await.expect("rendered");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    rig.world.record();
-    rig.cluster = changed(cluster);
-    rig
+    harness.world.record();
+    harness.cluster = changed(cluster);
+    harness
 }
 
 const AGENTS: [&str; 3] = ["agents-1", "agents-2", "edges-1"];
 
 #[test]
-fn a_node_is_drained_before_its_engine_is_restarted_and_active_again_after_that() {
+fn node_is_drained_before_a_runtime_restart_and_active_afterwards() {
     on_sim(async {
-        let rig = whole(small(2), tasks(4_000)).await;
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = with_pending_change(small(2), tasks(4_000)).await;
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         for node in AGENTS {
-            assert_eq!(words(&rig, node), ["drained", "restart runtime", "active"], "{node}");
-            let told = told(&rig, node);
-            assert!(told[1].1.since(told[0].1) >= 12_000, "{node}: its tasks had their time");
+            assert_eq!(history(&harness, node), ["drained", "restart runtime", "active"], "{node}");
+            let entries = timeline(&harness, node);
+            assert!(entries[1].1.since(entries[0].1) >= 12_000, "{node}: the restart waited for the tasks");
         }
-        assert_eq!(words(&rig, "masters-1"), ["restart runtime"], "masters have no workload");
-        let all_active = outcome
-            .observed
-            .nodes
-            .values()
-            .all(|seen| seen.heard.as_ref().is_some_and(|heard| heard.status.availability.is_none()));
+        assert_eq!(history(&harness, "masters-1"), ["restart runtime"], "masters have no workload");
+        let all_active = outcome.observed.nodes.values().all(|observed_node| {
+            observed_node.heartbeat.as_ref().is_some_and(|recorder| recorder.status.availability.is_none())
+        });
         assert!(all_active);
-        let (_, heard) = rig.apply().await.expect("rendered");
-        assert!(heard.started().is_empty());
+        let (_, recorder) = harness.apply().await.expect("rendered");
+        assert!(recorder.started().is_empty());
     });
 }
 
 #[test]
-fn what_workload_does_not_run_in_is_changed_without_a_drain_and_so_is_everything_where_the_limit_is_nothing()
-{
+fn drain_is_skipped_for_components_without_workload_or_with_a_zero_timeout() {
     on_sim(async {
-        let mut rig = whole(small(2), tasks(4_000)).await;
-        rig.cluster = small(2).set("edge", "page", json!("open"));
-        rig.apply().await.expect("rendered");
-        assert_eq!(words(&rig, "edges-1"), ["restart edge"]);
-        rig.cluster =
+        let mut harness = with_pending_change(small(2), tasks(4_000)).await;
+        harness.cluster = small(2).set("edge", "page", json!("open"));
+        harness.apply().await.expect("rendered");
+        assert_eq!(history(&harness, "edges-1"), ["restart edge"]);
+        harness.cluster =
             changed(small(2)).set("edge", "page", json!("open")).limits(|limits| limits.drain_seconds = 0);
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_eq!(words(&rig, "agents-1"), ["restart runtime"]);
+        assert_eq!(history(&harness, "agents-1"), ["restart runtime"]);
     });
 }
 
-/// The same on a stack whose runtime reads its config again when it is told to.
+/// A cluster whose runtime can reload its configuration.
 fn reloading() -> Cluster {
     let mut stack = castrum_tests::stack::stack();
     let runtime = stack.components.get_mut("runtime").expect("a component");
@@ -98,98 +96,109 @@ fn reloading() -> Cluster {
 }
 
 #[test]
-fn what_is_read_again_is_changed_without_a_drain_and_without_a_restart() {
+fn reload_needs_no_drain_or_restart() {
     on_sim(async {
-        let rig = whole(reloading(), tasks(4_000)).await;
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = with_pending_change(reloading(), tasks(4_000)).await;
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         for node in AGENTS.iter().chain(&["masters-1"]) {
-            assert_eq!(words(&rig, node), Vec::<String>::new(), "{node}");
+            assert_eq!(history(&harness, node), Vec::<String>::new(), "{node}");
         }
-        let (_, heard) = rig.apply().await.expect("rendered");
-        assert!(heard.started().is_empty());
+        let (_, recorder) = harness.apply().await.expect("rendered");
+        assert!(recorder.started().is_empty());
     });
 }
 
 #[test]
-fn what_is_not_well_after_it_was_read_again_goes_back_on_the_first_node_and_no_further() {
+fn failed_reload_rolls_back_on_the_first_node_and_stops_the_rollout() {
     on_sim(async {
-        let mut rig = whole(reloading(), tasks(0)).await;
-        let broken = Component { breaks_with: ["level = 2".to_owned()].into(), ..Component::default() };
-        rig.settle(Settings { component: broken, ..Settings::default() });
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let mut harness = with_pending_change(reloading(), tasks(0)).await;
+        let broken = ComponentBehavior {
+            breaks_with: ["level = 2".to_owned()].into(),
+            ..ComponentBehavior::default()
+        };
+        harness.set_settings(Settings { component: broken, ..Settings::default() });
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        // What it made of the files that it was told to read is not known, so that it is started anew with those before.
-        assert_eq!(words(&rig, "masters-1"), ["restart runtime"]);
-        assert_eq!(words(&rig, "masters-2"), Vec::<String>::new());
-        assert!(outcome.plan.debt.iter().any(|debt| debt.subject.to_string() == "change of masters-1"));
+        // The state of the process after a failed reload is unknown, so it is restarted with the previous
+        // files.
+        assert_eq!(history(&harness, "masters-1"), ["restart runtime"]);
+        assert_eq!(history(&harness, "masters-2"), Vec::<String>::new());
+        assert!(
+            outcome.plan.failures.iter().any(|failure| failure.subject.to_string() == "change of masters-1")
+        );
     });
 }
 
 #[test]
-fn workload_that_does_not_end_in_time_stops_the_change_and_the_node_stays_as_it_was() {
+fn drain_timeout_stops_the_rollout_and_leaves_the_node_unchanged() {
     on_sim(async {
         let cluster = small(2).limits(|limits| limits.drain_seconds = 40);
-        let rig = whole(cluster, tasks(1_000_000)).await;
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = with_pending_change(cluster, tasks(1_000_000)).await;
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        let health: Vec<_> = outcome.plan.debt.iter().filter(|debt| debt.area == Area::Health).collect();
-        assert!(!health.is_empty(), "{:#?}", outcome.plan.debt);
-        for debt in &health {
+        let health: Vec<_> =
+            outcome.plan.failures.iter().filter(|failure| failure.area == FailureArea::Health).collect();
+        assert!(!health.is_empty(), "{:#?}", outcome.plan.failures);
+        for failure in &health {
             assert!(
-                debt.reason.to_string().contains("it was not drained within 36 s: 3 tasks are left"),
+                failure.reason.to_string().contains("the node was not drained within 36 s: 3 tasks are left"),
                 "{}",
-                debt.reason
+                failure.reason
             );
         }
-        let clock = rig.world.clock();
+        let clock = harness.world.clock();
         clock.sleep_until(clock.now().plus(5_000)).await;
-        assert_eq!(words(&rig, "agents-1"), ["drained", "active"], "nothing was restarted");
-        assert_eq!(words(&rig, "agents-2"), Vec::<String>::new(), "nobody else of its group was touched");
-        let (_, heard) = rig.apply().await.expect("rendered");
-        assert!(heard.started().is_empty(), "the same is not tried again by itself");
+        assert_eq!(history(&harness, "agents-1"), ["drained", "active"], "nothing was restarted");
+        assert_eq!(
+            history(&harness, "agents-2"),
+            Vec::<String>::new(),
+            "no other node of the group was changed"
+        );
+        let (_, recorder) = harness.apply().await.expect("rendered");
+        assert!(recorder.started().is_empty(), "the change is not retried automatically");
     });
 }
 
 #[test]
-fn what_somebody_wants_of_a_node_holds_after_a_change_as_before_it() {
+fn operator_cordon_survives_a_rollout() {
     on_sim(async {
-        let rig = whole(small(2), tasks(1_000)).await;
+        let harness = with_pending_change(small(2), tasks(1_000)).await;
         for (node, want) in [("agents-1", Availability::Cordoned), ("agents-2", Availability::Drained)] {
-            let (since, reason) = (rig.world.now(), None);
-            let pinned = PinnedAvailability { want, since, reason, patience_seconds: None, force: false };
-            rig.project.apply(StateChange::Cordon { node: name(node), cordon: pinned });
+            let (since, reason) = (harness.world.now(), None);
+            let pinned =
+                PinnedAvailability { desired: want, since, reason, timeout_seconds: None, force: false };
+            harness.project.apply(StateChange::Cordon { node: name(node), cordon: pinned });
         }
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        let last = |node| words(&rig, node).into_iter().rfind(|word| !word.starts_with("restart"));
-        assert_eq!(last("agents-1").as_deref(), Some("cordoned"), "{:?}", words(&rig, "agents-1"));
-        assert_eq!(last("agents-2").as_deref(), Some("drained"), "{:?}", words(&rig, "agents-2"));
+        let last = |node| history(&harness, node).into_iter().rfind(|word| !word.starts_with("restart"));
+        assert_eq!(last("agents-1").as_deref(), Some("cordoned"), "{:?}", history(&harness, "agents-1"));
+        assert_eq!(last("agents-2").as_deref(), Some("drained"), "{:?}", history(&harness, "agents-2"));
         assert_eq!(last("edges-1").as_deref(), Some("active"));
     });
 }
 
 #[test]
-fn an_installer_that_is_stopped_at_any_moment_leaves_nobody_drained_and_nothing_is_restarted_under_workload()
-{
+fn interrupted_rollout_leaves_no_node_drained_and_never_restarts_under_workload() {
     for after in (0..90_000).step_by(3_000) {
         on_sim(async {
-            let rig = whole(small(1), tasks(2_000)).await;
-            rig.apply_stopped_after(after).await;
-            // Nobody is there for a while: whoever was given the change goes through with it.
-            let clock = rig.world.clock();
+            let harness = with_pending_change(small(1), tasks(2_000)).await;
+            harness.apply_stopped_after(after).await;
+            // While no CLI runs, nodes that received the change complete it on their own.
+            let clock = harness.world.clock();
             clock.sleep_until(clock.now().plus(60_000)).await;
             for node in ["agents-1", "edges-1"] {
-                let words = words(&rig, node);
+                let entries = history(&harness, node);
                 assert!(
-                    words.is_empty() || words == ["drained", "restart runtime", "active"],
-                    "{after}: {words:?}"
+                    entries.is_empty() || entries == ["drained", "restart runtime", "active"],
+                    "{after}: {entries:?}"
                 );
             }
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{after}: {:#?}", outcome.plan);
             for node in ["agents-1", "edges-1"] {
-                assert_eq!(words(&rig, node), ["drained", "restart runtime", "active"], "{after}");
+                assert_eq!(history(&harness, node), ["drained", "restart runtime", "active"], "{after}");
             }
         });
     }

@@ -1,16 +1,16 @@
-//! Whole runs on simulated worlds: what a run promises, and what it does when the world does not.
+//! End-to-end engine runs in the simulator, with and without faults.
 
 use std::collections::BTreeSet;
 
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath};
-use castrum_planner::event::What;
-use castrum_planner::plan::{Area, Progress};
-use castrum_provider::{Power as _, PowerState};
-use castrum_provider_sim::{Component, Faults, Limit, Range, Settings};
-use castrum_tests::assertions::assert_whole;
+use castrum_planner::event::EventKind;
+use castrum_planner::plan::{FailureArea, Progress};
+use castrum_provider::{PowerControl as _, PowerState};
+use castrum_provider_sim::{ComponentBehavior, Faults, Range, RateLimit, Settings};
+use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{site, small};
-use castrum_tests::fixture::Sketch;
-use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::fixture::PlanFixture;
+use castrum_tests::harness::{Harness, on_sim};
 
 fn node(text: &str) -> NodeName {
     text.parse().expect("a name")
@@ -24,36 +24,36 @@ fn machine(name: &str) -> ResourcePath {
     ResourcePath { site: site(), kind: ResourceKind::Machine, name: name.to_owned() }
 }
 
-fn debtors(outcome: &castrum_engine::reconcile::Outcome) -> BTreeSet<String> {
-    outcome.plan.debt.iter().map(|debt| debt.subject.to_string()).collect()
+fn failed_subjects(outcome: &castrum_engine::reconcile::Outcome) -> BTreeSet<String> {
+    outcome.plan.failures.iter().map(|failure| failure.subject.to_string()).collect()
 }
 
 #[test]
 fn three_masters_and_agents_converge_and_the_second_apply_has_no_steps() {
     for settings in [Settings::instant(), Settings::default()] {
         on_sim(async {
-            let rig = Rig::new(small(3), settings);
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let harness = Harness::new(small(3), settings);
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert_whole(&rig);
-            let (outcome, heard) = rig.apply().await.expect("rendered");
+            assert_converged(&harness);
+            let (outcome, recorder) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged));
-            assert_eq!(heard.started(), Vec::<String>::new());
-            let (outcome, _) = rig.destroy().await;
+            assert_eq!(recorder.started(), Vec::<String>::new());
+            let (outcome, _) = harness.destroy().await;
             assert_eq!(outcome.progress, Some(Progress::Converged));
-            assert_eq!((rig.world.audit().resources, rig.world.audit().agents), (0, 0));
+            assert_eq!((harness.world.audit().resources, harness.world.audit().agents), (0, 0));
         });
     }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run_and_another_one_another() {
+fn runs_are_deterministic_for_each_seed() {
     let run = |seed: u64| {
         let mut events = Vec::new();
         on_sim(async {
-            let rig = Rig::new(small(3), Settings { seed, ..Settings::default() });
-            let (_, heard) = rig.apply().await.expect("rendered");
-            events = heard.all();
+            let harness = Harness::new(small(3), Settings { seed, ..Settings::default() });
+            let (_, recorder) = harness.apply().await.expect("rendered");
+            events = recorder.all();
         });
         serde_json::to_string(&events).expect("events are plain data")
     };
@@ -62,67 +62,69 @@ fn the_same_seed_gives_the_same_run_and_another_one_another() {
 }
 
 #[test]
-fn a_founder_is_pinned_before_it_is_asked_and_founds_once() {
+fn bootstrap_node_is_pinned_first_and_bootstraps_once() {
     on_sim(async {
-        let rig = Rig::new(small(2), Settings::default());
-        let (_, heard) = rig.apply().await.expect("rendered");
-        let events = heard.all();
-        let place = |wanted: &dyn Fn(&What) -> bool| events.iter().position(|event| wanted(&event.what));
-        let founder = rig.project.lock().state.bootstrap_nodes()[&component("pool")].clone();
-        let pinned =
-            place(&|what| matches!(what, What::StepDone { id, .. } if id.to_string() == "found pool"));
-        let joined = place(
-            &|what| matches!(what, What::ComponentPhase { node, component: c, .. } if *node == founder && c.as_str() == "pool"),
+        let harness = Harness::new(small(2), Settings::default());
+        let (_, recorder) = harness.apply().await.expect("rendered");
+        let events = recorder.all();
+        let position =
+            |predicate: &dyn Fn(&EventKind) -> bool| events.iter().position(|event| predicate(&event.kind));
+        let bootstrap_node = harness.project.lock().state.bootstrap_nodes()[&component("pool")].clone();
+        let pinned = position(
+            &|what| matches!(what, EventKind::StepDone { id, .. } if id.to_string() == "bootstrap pool"),
+        );
+        let joined = position(
+            &|what| matches!(what, EventKind::ComponentPhase { node, component: c, .. } if *node == bootstrap_node && c.as_str() == "pool"),
         );
         assert!(pinned.expect("pinned") < joined.expect("joined"), "the pin comes first");
-        assert_eq!(rig.world.audit().founded_twice.len(), 0);
+        assert_eq!(harness.world.audit().bootstrapped_twice.len(), 0);
     });
 }
 
 #[test]
-fn a_dead_agent_and_a_dead_master_are_debt_and_the_others_come_up() {
+fn node_that_never_boots_fails_and_the_others_come_up() {
     for dead in ["agents-2", "masters-3"] {
         on_sim(async {
             let faults = Faults { never_boots: [node(dead)].into(), ..Faults::default() };
-            let mut rig = Rig::new(small(3), Settings { faults, ..Settings::default() });
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let mut harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Partial));
-            assert_eq!(debtors(&outcome), [dead.to_owned()].into(), "{:#?}", outcome.plan);
-            assert_eq!(outcome.plan.debt[0].area, Area::Boot);
+            assert_eq!(failed_subjects(&outcome), [dead.to_owned()].into(), "{:#?}", outcome.plan);
+            assert_eq!(outcome.plan.failures[0].area, FailureArea::Boot);
             assert!(
-                outcome.plan.blocked.iter().all(|blocked| blocked.by_debt),
+                outcome.plan.blocked.iter().all(|blocked| blocked.stalled),
                 "{:#?}",
                 outcome.plan.blocked
             );
             let healthy =
-                |name: &NodeName| rig.world.portrait()[name].iter().all(|line| line.contains("healthy"));
-            let others = rig.world.portrait().into_keys().filter(|name| name.as_str() != dead);
+                |name: &NodeName| harness.world.summary()[name].iter().all(|line| line.contains("healthy"));
+            let others = harness.world.summary().into_keys().filter(|name| name.as_str() != dead);
             let others: Vec<NodeName> = others.collect();
             assert!(others.len() == 6 && others.iter().all(healthy));
-            // Somebody repairs it: its power is cycled, and it boots this time.
-            rig.settle(Settings::default());
-            rig.sim.kill(&machine(dead)).await.expect("off");
-            let (outcome, heard) = rig.apply().await.expect("rendered");
+            // The operator power-cycles the machine, and this time it boots.
+            harness.set_settings(Settings::default());
+            harness.sim.kill(&machine(dead)).await.expect("off");
+            let (outcome, recorder) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert!(heard.started().iter().all(|id| id.contains(dead)), "{:?}", heard.started());
-            assert_whole(&rig);
+            assert!(recorder.started().iter().all(|id| id.contains(dead)), "{:?}", recorder.started());
+            assert_converged(&harness);
         });
     }
 }
 
 #[test]
-fn a_frozen_node_is_debt_and_thawed_the_next_apply_finishes_it() {
+fn frozen_node_fails_and_converges_after_it_thaws() {
     for (frozen, after) in [("agents-1", 14_000), ("masters-2", 9_000), ("masters-1", 16_000)] {
         on_sim(async {
             let faults = Faults { freezes: [(node(frozen), after)].into(), ..Faults::default() };
-            let rig = Rig::new(small(3), Settings { faults, ..Settings::default() });
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{frozen} {:#?}", outcome.plan);
-            assert!(debtors(&outcome).contains(frozen), "{:#?}", outcome.plan);
-            rig.world.thaw(&node(frozen));
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            assert!(failed_subjects(&outcome).contains(frozen), "{:#?}", outcome.plan);
+            harness.world.thaw(&node(frozen));
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{frozen} {:#?}", outcome.plan);
-            assert_whole(&rig);
+            assert_converged(&harness);
         });
     }
 }
@@ -130,244 +132,258 @@ fn a_frozen_node_is_debt_and_thawed_the_next_apply_finishes_it() {
 #[test]
 fn a_node_that_hung_when_its_power_was_cut_is_switched_on_again() {
     on_sim(async {
-        let rig = Rig::new(small(1), Settings::default());
-        rig.apply().await.expect("rendered");
-        rig.world.hang(&node("agents-1"));
-        rig.world.cut_power(&node("agents-1"));
-        rig.world.thaw(&node("agents-1"));
-        let (outcome, heard) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(small(1), Settings::default());
+        harness.apply().await.expect("rendered");
+        harness.world.hang(&node("agents-1"));
+        harness.world.cut_power(&node("agents-1"));
+        harness.world.thaw(&node("agents-1"));
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert!(
-            heard.started().contains(&"ensure here/machine/agents-1".to_owned()),
+            recorder.started().contains(&"ensure here/machine/agents-1".to_owned()),
             "{:?}",
-            heard.started()
+            recorder.started()
         );
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
 #[test]
 fn an_agent_that_restarts_after_its_clock_was_set_back_is_reachable_again() {
-    let mut sketch = Sketch::whole(&small(1));
-    let heard = sketch.observed.nodes[&node("agents-1")].heard.clone().expect("heard");
-    let mut status = (*heard.status).clone();
+    let mut fixture = PlanFixture::converged(&small(1));
+    let heartbeat = fixture.observed.nodes[&node("agents-1")].heartbeat.clone().expect("a heartbeat");
+    let mut status = (*heartbeat.status).clone();
     status.started_at.0 -= 600_000;
-    assert!(!sketch.observed.hear(status.clone(), 0, heard.at.plus(1_000)), "it may be a delayed status");
-    assert!(!sketch.observed.hear(status.clone(), 60_000, heard.at.plus(15_000)), "it is an old status");
-    assert!(sketch.observed.hear(status, 0, heard.at.plus(15_000)));
-}
-
-#[test]
-fn what_was_open_on_a_machine_is_not_open_on_another_of_its_name() {
-    let mut sketch = Sketch::whole(&small(1));
-    let agent = node("agents-1");
-    let seen = &sketch.observed.nodes[&agent];
-    assert!(!seen.opened.is_empty());
-    let (published, heard) = (seen.published.clone(), seen.heard.as_ref().expect("heard"));
-    let mut status = (*heard.status).clone();
-    // Another installer made it: this one has seen nothing of that.
-    status.incarnation = "another".to_owned();
-    (status.started_at, status.generation, status.content) = (sketch.now, 0, None);
-    status.components.clear();
-    assert!(sketch.observed.hear(status, 0, sketch.now));
-    let seen = &sketch.observed.nodes[&agent];
-    assert_eq!(
-        (seen.opened.len(), &seen.published),
-        (0, &published),
-        "only the number of its manifest counts"
+    assert!(
+        !fixture.observed.record_status(status.clone(), 0, heartbeat.at.plus(1_000)),
+        "it may be a delayed status"
     );
-    assert_eq!(sketch.opens("agents-1"), ["gauge", "runtime"], "in the order of waves");
+    assert!(
+        !fixture.observed.record_status(status.clone(), 60_000, heartbeat.at.plus(15_000)),
+        "it is an old status"
+    );
+    assert!(fixture.observed.record_status(status, 0, heartbeat.at.plus(15_000)));
 }
 
 #[test]
-fn nobody_is_silent_who_spoke_while_a_place_could_not_be_seen() {
+fn replacement_machine_starts_with_no_enabled_components() {
+    let mut fixture = PlanFixture::converged(&small(1));
+    let agent = node("agents-1");
+    let observed_node = &fixture.observed.nodes[&agent];
+    assert!(!observed_node.enabled.is_empty());
+    let (published, heartbeat) =
+        (observed_node.published.clone(), observed_node.heartbeat.as_ref().expect("a heartbeat"));
+    let mut status = (*heartbeat.status).clone();
+    // Another CLI process created the machine, unnoticed by this one.
+    status.incarnation = "another".to_owned();
+    (status.started_at, status.generation, status.content) = (fixture.now, 0, None);
+    status.components.clear();
+    assert!(fixture.observed.record_status(status, 0, fixture.now));
+    let observed_node = &fixture.observed.nodes[&agent];
+    assert_eq!(
+        (observed_node.enabled.len(), &observed_node.published),
+        (0, &published),
+        "only the manifest generation carries over"
+    );
+    assert_eq!(fixture.newly_enabled("agents-1"), ["gauge", "runtime"], "in the order of waves");
+}
+
+#[test]
+fn failed_observations_do_not_cause_heartbeat_timeouts() {
     for seed in 0..40 {
         on_sim(async {
-            let faults = Faults { blind: 0.8, ..Faults::default() };
-            let cluster = small(1).limits(|limits| limits.silence_seconds = 5);
-            let rig = Rig::new(cluster, Settings { seed, faults, ..Settings::default() });
-            let (outcome, heard) = rig.apply().await.expect("rendered");
-            let silent = |event: &castrum_planner::event::Event| match &event.what {
-                What::SetAside { debt } => debt.area == Area::Boot,
+            let faults = Faults { unobserved: 0.8, ..Faults::default() };
+            let cluster = small(1).limits(|limits| limits.heartbeat_seconds = 5);
+            let harness = Harness::new(cluster, Settings { seed, faults, ..Settings::default() });
+            let (outcome, recorder) = harness.apply().await.expect("rendered");
+            let is_boot_failure = |event: &castrum_planner::event::Event| match &event.kind {
+                EventKind::MarkedFailed { failure } => failure.area == FailureArea::Boot,
                 _ => false,
             };
-            let told: Vec<_> = heard.all().into_iter().filter(silent).collect();
-            assert!(told.is_empty(), "{seed}: {told:#?} {:#?}", outcome.plan);
+            let boot_failures: Vec<_> = recorder.all().into_iter().filter(is_boot_failure).collect();
+            assert!(boot_failures.is_empty(), "{seed}: {boot_failures:#?} {:#?}", outcome.plan);
         });
     }
 }
 
 #[test]
-fn what_a_run_just_made_is_believed_rather_than_a_look_that_is_late() {
+fn stale_observation_does_not_hide_resources_the_run_created() {
     for seed in 0..8 {
         on_sim(async {
             let faults = Faults { stale: 60_000, ..Faults::default() };
-            let rig = Rig::new(small(3), Settings { seed, faults, ..Settings::default() });
-            let (outcome, heard) = rig.apply().await.expect("rendered");
+            let harness = Harness::new(small(3), Settings { seed, faults, ..Settings::default() });
+            let (outcome, recorder) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            let started = heard.started();
+            let started = recorder.started();
             let once: BTreeSet<&String> = started.iter().collect();
             assert_eq!(once.len(), started.len(), "nothing is done twice: {started:#?}");
-            assert_whole(&rig);
+            assert_converged(&harness);
         });
     }
 }
 
 #[test]
-fn a_paused_machine_is_debt_and_is_not_switched_on_behind_anybodys_back() {
+fn paused_machine_is_reported_and_not_resumed() {
     on_sim(async {
-        let rig = Rig::new(small(2), Settings::default());
-        rig.apply().await.expect("rendered").0.progress.expect("ended");
-        rig.sim.set(&machine("agents-1"), PowerState::Paused).await.expect("paused");
-        let (outcome, heard) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(small(2), Settings::default());
+        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.sim.set(&machine("agents-1"), PowerState::Paused).await.expect("paused");
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        assert_eq!(debtors(&outcome), ["agents-1".to_owned()].into());
-        assert!(outcome.plan.debt[0].reason.to_string().contains("paused"));
-        assert_eq!(heard.started(), Vec::<String>::new());
-        rig.sim.set(&machine("agents-1"), PowerState::On).await.expect("on");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        assert_eq!(failed_subjects(&outcome), ["agents-1".to_owned()].into());
+        assert!(outcome.plan.failures[0].reason.to_string().contains("paused"));
+        assert_eq!(recorder.started(), Vec::<String>::new());
+        harness.sim.set(&machine("agents-1"), PowerState::On).await.expect("on");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged));
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
 #[test]
-fn a_machine_that_was_removed_is_made_anew_and_joins_again() {
+fn deleted_machine_is_recreated_and_rejoins() {
     on_sim(async {
         use castrum_provider::Provider as _;
-        let rig = Rig::new(small(2), Settings::default());
-        rig.apply().await.expect("rendered").0.progress.expect("ended");
-        rig.sim.remove(&machine("agents-2")).await.expect("removed");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(small(2), Settings::default());
+        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.sim.remove(&machine("agents-2")).await.expect("removed");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
-        // That of a master is let in by the others.
-        rig.sim.remove(&machine("masters-3")).await.expect("removed");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        assert_converged(&harness);
+        // The remaining masters add a re-created master as a member.
+        harness.sim.remove(&machine("masters-3")).await.expect("removed");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
 #[test]
-fn calls_that_fail_or_lose_their_answer_are_repeated_until_they_work() {
+fn failed_calls_and_lost_responses_are_retried() {
     on_sim(async {
         let faults = Faults { before: 0.25, after: 0.25, ..Faults::default() };
-        let bucket = Some(Limit { capacity: 4, refill_per_second: 2.0 });
-        let rig = Rig::new(small(12), Settings { faults, bucket, seed: 3, ..Settings::default() });
-        let (outcome, heard) = rig.apply().await.expect("rendered");
+        let bucket = Some(RateLimit { capacity: 4, refill_per_second: 2.0 });
+        let harness = Harness::new(small(12), Settings { faults, bucket, seed: 3, ..Settings::default() });
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert!(heard.failures() > 5, "{} failures", heard.failures());
-        assert_whole(&rig);
-        let (outcome, _) = rig.destroy().await;
-        assert_eq!((outcome.progress, rig.world.audit().resources), (Some(Progress::Converged), 0));
+        assert!(recorder.failures() > 5, "{} failures", recorder.failures());
+        assert_converged(&harness);
+        let (outcome, _) = harness.destroy().await;
+        assert_eq!((outcome.progress, harness.world.audit().resources), (Some(Progress::Converged), 0));
     });
 }
 
 #[test]
-fn what_is_not_allowed_is_debt_at_once_and_holds_up_no_other() {
+fn denied_call_fails_without_retry_and_blocks_no_other_node() {
     on_sim(async {
         let faults = Faults { denied: ["agents-2".to_owned()].into(), ..Faults::default() };
-        let rig = Rig::new(small(3), Settings { faults, ..Settings::default() });
-        let (outcome, heard) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        assert_eq!(debtors(&outcome), ["agents-2".to_owned()].into());
-        assert_eq!(outcome.plan.debt[0].area, Area::Infrastructure);
-        assert_eq!(heard.started().iter().filter(|id| id.contains("agents-2")).count(), 1, "tried once");
-        assert_eq!(rig.world.audit().agents, 6);
-        // Where the foundation is not allowed, nothing can be made, and the run says so.
+        assert_eq!(failed_subjects(&outcome), ["agents-2".to_owned()].into());
+        assert_eq!(outcome.plan.failures[0].area, FailureArea::Infrastructure);
+        assert_eq!(recorder.started().iter().filter(|id| id.contains("agents-2")).count(), 1, "tried once");
+        assert_eq!(harness.world.audit().agents, 6);
+        // If the network is denied, nothing can be created, and the run reports that.
         let faults = Faults { denied: ["nodes".to_owned()].into(), ..Faults::default() };
-        let rig = Rig::new(small(3), Settings { faults, ..Settings::default() });
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        assert_eq!(rig.world.audit().resources, 0);
-        assert_eq!(debtors(&outcome), ["ensure here/network/nodes".to_owned()].into());
+        assert_eq!(harness.world.audit().resources, 0);
+        assert_eq!(failed_subjects(&outcome), ["ensure here/network/nodes".to_owned()].into());
     });
 }
 
 #[test]
-fn a_place_without_room_is_debt_and_what_fits_comes_up() {
+fn machines_beyond_the_site_capacity_fail_and_the_rest_come_up() {
     on_sim(async {
-        let rig = Rig::new(small(6), Settings { machines: Some(7), ..Settings::default() });
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(small(6), Settings { machines: Some(7), ..Settings::default() });
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        assert_eq!(outcome.plan.debt.len(), 3, "{:#?}", outcome.plan.debt);
-        assert_eq!(rig.world.audit().agents, 7);
+        assert_eq!(outcome.plan.failures.len(), 3, "{:#?}", outcome.plan.failures);
+        assert_eq!(harness.world.audit().agents, 7);
     });
 }
 
 #[test]
-fn a_component_that_never_becomes_healthy_is_debt_and_what_stands_on_it_is_not_awaited() {
+fn unhealthy_component_fails_and_its_dependents_are_not_awaited() {
     on_sim(async {
-        // A quorum store that is broken on two of three masters: nothing above it can open.
-        let broken =
-            Component { broken_on: ["masters-1", "masters-2"].map(node).into(), ..Component::default() };
+        // The quorum store is broken on two of three masters, so its dependents cannot be enabled.
+        let broken = ComponentBehavior {
+            broken_on: ["masters-1", "masters-2"].map(node).into(),
+            ..ComponentBehavior::default()
+        };
         let components = [(component("store"), broken)].into();
-        let rig = Rig::new(small(3), Settings { components, ..Settings::default() });
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(small(3), Settings { components, ..Settings::default() });
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        let debt = ["store on masters-1", "store on masters-2"].map(str::to_owned);
-        assert_eq!(debtors(&outcome), debt.into(), "{:#?}", outcome.plan.debt);
+        let expected = ["store on masters-1", "store on masters-2"].map(str::to_owned);
+        assert_eq!(failed_subjects(&outcome), expected.into(), "{:#?}", outcome.plan.failures);
         let pools =
             outcome.plan.blocked.iter().filter(|blocked| blocked.subject.to_string().starts_with("pool on"));
         assert!(
-            pools.clone().count() == 7 && pools.clone().all(|b| b.by_debt),
+            pools.clone().count() == 7 && pools.clone().all(|b| b.stalled),
             "{:#?}",
             outcome.plan.blocked
         );
-        let gauges = rig.world.portrait().into_values().flatten().filter(|l| l == "gauge healthy").count();
-        assert_eq!(gauges, 7, "what does not stand on it came up");
+        let gauges = harness.world.summary().into_values().flatten().filter(|l| l == "gauge healthy").count();
+        assert_eq!(gauges, 7, "independent components came up");
     });
 }
 
 #[test]
 fn starts_that_fail_are_tried_again_by_the_node() {
     on_sim(async {
-        let shaky = Component { failing_starts: 3, ..Component::default() };
+        let shaky = ComponentBehavior { failing_starts: 3, ..ComponentBehavior::default() };
         let components = [(component("engine"), shaky)].into();
-        let rig = Rig::new(small(2), Settings { components, ..Settings::default() });
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(small(2), Settings { components, ..Settings::default() });
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
 #[test]
-fn a_blind_place_is_never_planned_against() {
+fn unobserved_site_is_never_changed() {
     on_sim(async {
-        let mut rig = Rig::new(small(1), Settings::default());
-        rig.apply().await.expect("rendered").0.progress.expect("ended");
-        let before = rig.world.audit();
-        let faults = Faults { blind: 1.0, ..Faults::default() };
-        rig.settle(Settings { faults, ..Settings::default() });
-        let (outcome, heard) = rig.apply().await.expect("rendered");
+        let mut harness = Harness::new(small(1), Settings::default());
+        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        let before = harness.world.audit();
+        let faults = Faults { unobserved: 1.0, ..Faults::default() };
+        harness.set_settings(Settings { faults, ..Settings::default() });
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        assert_eq!(heard.started(), Vec::<String>::new());
-        let (outcome, heard) = rig.destroy().await;
-        assert_eq!((outcome.progress, heard.started()), (Some(Progress::Partial), Vec::new()));
-        assert_eq!(rig.world.audit(), before);
+        assert_eq!(recorder.started(), Vec::<String>::new());
+        let (outcome, recorder) = harness.destroy().await;
+        assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Partial), Vec::new()));
+        assert_eq!(harness.world.audit(), before);
     });
 }
 
 #[test]
-fn somebody_who_asks_to_stop_gets_a_run_that_starts_nothing_more_and_the_next_goes_on() {
+fn cancelled_run_starts_no_more_steps_and_the_next_run_continues() {
     on_sim(async {
-        let rig = Rig::new(small(3), Settings::default());
-        let (engine, heard, canceller) = rig.engine();
+        let harness = Harness::new(small(3), Settings::default());
+        let (engine, recorder, canceller) = harness.engine();
         let stop = async {
             tokio::time::sleep(std::time::Duration::from_secs(8)).await;
             canceller.cancel();
-            heard.started().len()
+            recorder.started().len()
         };
-        let (outcome, started) = tokio::join!(engine.converge(rig.desired()), stop);
+        let (outcome, started) = tokio::join!(engine.converge(harness.desired()), stop);
         assert_eq!(outcome.expect("rendered").progress, None);
-        assert_eq!(heard.started().len(), started, "nothing was started after it");
-        let ended = |what: &What| matches!(what, What::StepDone { .. } | What::StepFailed { .. });
-        assert_eq!(heard.all().iter().filter(|event| ended(&event.what)).count(), started, "all was joined");
+        assert_eq!(recorder.started().len(), started, "nothing was started after it");
+        let ended =
+            |what: &EventKind| matches!(what, EventKind::StepDone { .. } | EventKind::StepFailed { .. });
+        assert_eq!(
+            recorder.all().iter().filter(|event| ended(&event.kind)).count(),
+            started,
+            "every started step finished"
+        );
         drop(engine);
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged));
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
@@ -375,19 +391,19 @@ fn somebody_who_asks_to_stop_gets_a_run_that_starts_nothing_more_and_the_next_go
 fn two_applies_at_once_make_one_cluster() {
     for seed in 0..20 {
         on_sim(async {
-            let rig = Rig::new(small(4), Settings { seed, ..Settings::default() });
-            let ((one, ..), (two, ..)) = (rig.engine(), rig.engine());
+            let harness = Harness::new(small(4), Settings { seed, ..Settings::default() });
+            let ((one, ..), (two, ..)) = (harness.engine(), harness.engine());
             let later = async {
                 tokio::time::sleep(std::time::Duration::from_millis(seed * 700)).await;
-                two.converge(rig.desired()).await
+                two.converge(harness.desired()).await
             };
-            let (one, two) = tokio::join!(one.converge(rig.desired()), later);
+            let (one, two) = tokio::join!(one.converge(harness.desired()), later);
             for outcome in [one, two] {
                 let outcome = outcome.expect("rendered");
                 assert_eq!(outcome.progress, Some(Progress::Converged), "seed {seed}: {:#?}", outcome.plan);
             }
-            assert_whole(&rig);
-            assert_eq!(rig.world.audit().made, 9, "a network and eight machines");
+            assert_converged(&harness);
+            assert_eq!(harness.world.audit().created, 9, "a network and eight machines");
         });
     }
 }
@@ -395,112 +411,113 @@ fn two_applies_at_once_make_one_cluster() {
 #[test]
 fn an_agent_that_is_killed_comes_back_and_restarts_nothing() {
     on_sim(async {
-        let rig = Rig::new(small(2), Settings::default());
-        rig.apply().await.expect("rendered").0.progress.expect("ended");
-        rig.world.record();
-        for name in rig.world.portrait().keys() {
-            rig.world.kill_agent(name);
+        let harness = Harness::new(small(2), Settings::default());
+        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.world.record();
+        for name in harness.world.summary().keys() {
+            harness.world.kill_agent(name);
         }
-        let (outcome, heard) = rig.apply().await.expect("rendered");
-        assert_eq!((outcome.progress, heard.started()), (Some(Progress::Converged), Vec::new()));
-        let restarted = rig.world.happenings().into_iter();
-        let restarted = restarted.filter(|h| matches!(h.what, castrum_provider_sim::Happened::Started(_)));
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Converged), Vec::new()));
+        let restarted = harness.world.events().into_iter();
+        let restarted =
+            restarted.filter(|h| matches!(h.kind, castrum_provider_sim::SimEventKind::Started(_)));
         assert_eq!(restarted.count(), 0);
-        rig.world.crash(&node("agents-1"), &component("engine"));
-        let (outcome, heard) = rig.apply().await.expect("rendered");
-        assert_eq!((outcome.progress, heard.started()), (Some(Progress::Converged), Vec::new()));
-        assert_whole(&rig);
+        harness.world.crash(&node("agents-1"), &component("engine"));
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        assert_eq!((outcome.progress, recorder.started()), (Some(Progress::Converged), Vec::new()));
+        assert_converged(&harness);
     });
 }
 
 #[test]
 fn a_cluster_can_grow_and_shrink() {
     on_sim(async {
-        let mut rig = Rig::new(small(2), Settings::default());
-        rig.apply().await.expect("rendered").0.progress.expect("ended");
-        rig.cluster = small(5);
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let mut harness = Harness::new(small(2), Settings::default());
+        harness.apply().await.expect("rendered").0.progress.expect("ended");
+        harness.cluster = small(5);
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
-        rig.cluster = small(1);
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        assert_converged(&harness);
+        harness.cluster = small(1);
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
-        rig.cluster.blueprint.groups.get_mut("masters").expect("a group").count = 1;
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        assert_converged(&harness);
+        harness.cluster.blueprint.groups.get_mut("masters").expect("a group").count = 1;
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
 #[test]
-fn a_destroy_ends_and_says_what_is_left() {
+fn partial_destroy_terminates_and_the_next_one_finishes() {
     on_sim(async {
-        let mut rig = Rig::new(small(2), Settings::default());
-        rig.apply().await.expect("rendered").0.progress.expect("ended");
+        let mut harness = Harness::new(small(2), Settings::default());
+        harness.apply().await.expect("rendered").0.progress.expect("ended");
         let faults = Faults { denied: ["agents-1".to_owned()].into(), ..Faults::default() };
-        rig.settle(Settings { faults, ..Settings::default() });
-        let (outcome, _) = rig.destroy().await;
+        harness.set_settings(Settings { faults, ..Settings::default() });
+        let (outcome, _) = harness.destroy().await;
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        assert_eq!(rig.world.audit().resources, 2, "the machine, and the network that it is in");
-        rig.settle(Settings::default());
-        let (outcome, _) = rig.destroy().await;
-        assert_eq!((outcome.progress, rig.world.audit().resources), (Some(Progress::Converged), 0));
+        assert_eq!(harness.world.audit().resources, 2, "the machine, and the network that it is in");
+        harness.set_settings(Settings::default());
+        let (outcome, _) = harness.destroy().await;
+        assert_eq!((outcome.progress, harness.world.audit().resources), (Some(Progress::Converged), 0));
     });
 }
 
 #[test]
-fn the_world_outlives_its_process_in_its_file() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn simulated_world_persists_in_its_state_file() {
+    let dir = tempfile::tempdir().expect("a directory");
     let state = Some(dir.path().join("world.json").display().to_string());
     let settings = Settings { state, ..Settings::default() };
     let mut lock = None;
-    let mut made = None;
+    let mut created = None;
     let mut at = None;
     for expected in [true, false] {
         on_sim(async {
             let mut cluster = small(3);
             cluster.lock = lock.clone().unwrap_or(cluster.lock);
-            let rig = Rig::new(cluster, settings.clone());
-            assert!(at.is_none_or(|at| rig.world.now() >= at), "time goes on");
-            let (outcome, heard) = rig.apply().await.expect("rendered");
+            let harness = Harness::new(cluster, settings.clone());
+            assert!(at.is_none_or(|at| harness.world.now() >= at), "time does not go backwards");
+            let (outcome, recorder) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert_eq!(!heard.started().is_empty(), expected);
-            assert_whole(&rig);
-            lock = Some(rig.project.lock());
-            assert!(made.is_none_or(|made| made == rig.world.audit().made));
-            (made, at) = (Some(rig.world.audit().made), Some(rig.world.now()));
+            assert_eq!(!recorder.started().is_empty(), expected);
+            assert_converged(&harness);
+            lock = Some(harness.project.lock());
+            assert!(created.is_none_or(|created| created == harness.world.audit().created));
+            (created, at) = (Some(harness.world.audit().created), Some(harness.world.now()));
         });
     }
     on_sim(async {
-        let rig = Rig::new(small(3), settings.clone());
-        let (outcome, _) = rig.destroy().await;
+        let harness = Harness::new(small(3), settings.clone());
+        let (outcome, _) = harness.destroy().await;
         assert_eq!(outcome.progress, Some(Progress::Converged));
     });
     assert_eq!(
-        std::fs::read_dir(dir.path()).expect("a folder").count(),
+        std::fs::read_dir(dir.path()).expect("a directory").count(),
         0,
         "a destroyed world leaves nothing"
     );
 }
 
 #[test]
-fn a_component_in_a_slow_world_has_its_time_and_not_more() {
+fn slow_component_fails_only_after_the_ready_timeout() {
     on_sim(async {
-        let slow = Component { check: Range::exactly(170_000), ..Component::default() };
-        let rig = Rig::new(
+        let slow = ComponentBehavior { check: Range::exactly(170_000), ..ComponentBehavior::default() };
+        let harness = Harness::new(
             small(1),
             Settings { components: [(component("gauge"), slow)].into(), ..Settings::default() },
         );
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged));
-        let slow = Component { check: Range::exactly(190_000), ..Component::default() };
-        let rig = Rig::new(
+        let slow = ComponentBehavior { check: Range::exactly(190_000), ..ComponentBehavior::default() };
+        let harness = Harness::new(
             small(1),
             Settings { components: [(component("gauge"), slow)].into(), ..Settings::default() },
         );
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial));
-        assert!(debtors(&outcome).contains("gauge on agents-1"));
+        assert!(failed_subjects(&outcome).contains("gauge on agents-1"));
     });
 }

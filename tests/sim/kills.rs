@@ -1,5 +1,4 @@
-//! An installer that dies at any moment leaves nothing that the next one cannot finish: the same cluster, nothing
-//! twice, nothing orphaned.
+//! The CLI can be killed at any point. The next run reaches the same cluster, without duplicates or orphans.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -8,27 +7,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::Progress;
 use castrum_provider_sim::{Faults, Settings};
-use castrum_tests::assertions::{assert_nothing_twice, assert_whole};
+use castrum_tests::assertions::{assert_converged, assert_no_duplicates};
 use castrum_tests::cluster::small;
-use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::harness::{Harness, on_sim};
 use proptest::prelude::*;
 
-/// Counts the events that lie at the boundary of a step.
+/// Counts the events that start or end a step.
 #[derive(Clone, Default)]
 struct Boundaries(Arc<AtomicUsize>);
 
 impl castrum_engine::events::Listener for Boundaries {
-    fn hear(&mut self, event: &Event) {
-        if matches!(event.what, What::StepStarted { .. } | What::StepDone { .. } | What::StepFailed { .. }) {
+    fn on_event(&mut self, event: &Event) {
+        if matches!(
+            event.kind,
+            EventKind::StepStarted { .. } | EventKind::StepDone { .. } | EventKind::StepFailed { .. }
+        ) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-/// Polls `run` until it ends, or until `dead` holds after a poll; then it is dropped where it stands.
+/// Polls `run` until it ends. Drops it and returns `None` if `dead` is true after a poll.
 async fn until<T>(run: impl Future<Output = T>, dead: impl Fn() -> bool) -> Option<T> {
     let mut run = pin!(run);
     std::future::poll_fn(|cx: &mut Context<'_>| match run.as_mut().poll(cx) {
@@ -39,34 +41,39 @@ async fn until<T>(run: impl Future<Output = T>, dead: impl Fn() -> bool) -> Opti
     .await
 }
 
-/// What kills the installer.
+/// When the CLI is killed.
 #[derive(Debug, Clone, Copy)]
-enum Death {
-    /// So many step boundaries were seen.
+enum KillTrigger {
+    /// After this many step boundaries.
     Boundary(usize),
-    /// It was polled so often: in the middle of whatever it did.
+    /// After this many polls, which can be in the middle of a step.
     Poll(usize),
 }
 
-/// Runs an apply that dies, and then one that does not. False if the first was done before it could die.
-async fn dies_and_goes_on(rig: &Rig, death: Death) -> bool {
+/// Kills an `apply`, then runs another to completion. Returns `false` if the first one finished before the
+/// kill.
+async fn kill_and_resume(harness: &Harness, kill: KillTrigger) -> bool {
     let boundaries = Boundaries::default();
-    let (engine, canceller) = rig.engine_that_tells(vec![Box::new(boundaries.clone())]);
+    let (engine, canceller) = harness.engine_with_listeners(vec![Box::new(boundaries.clone())]);
     let polls = Cell::new(0);
     let dead = || {
         polls.set(polls.get() + 1);
-        match death {
-            Death::Boundary(n) => boundaries.0.load(Ordering::Relaxed) >= n,
-            Death::Poll(n) => polls.get() >= n,
+        match kill {
+            KillTrigger::Boundary(n) => boundaries.0.load(Ordering::Relaxed) >= n,
+            KillTrigger::Poll(n) => polls.get() >= n,
         }
     };
-    let ended = until(engine.converge(rig.desired()), dead).await;
+    let ended = until(engine.converge(harness.desired()), dead).await;
     drop((engine, canceller));
-    assert_nothing_twice(rig);
-    let (outcome, _) = rig.apply().await.expect("rendered");
-    assert_eq!(outcome.progress, Some(Progress::Converged), "{death:?}: {:#?}", outcome.plan);
-    assert_whole(rig);
-    assert_eq!(rig.world.audit().made, rig.world.audit().resources as u64, "made twice");
+    assert_no_duplicates(harness);
+    let (outcome, _) = harness.apply().await.expect("rendered");
+    assert_eq!(outcome.progress, Some(Progress::Converged), "{kill:?}: {:#?}", outcome.plan);
+    assert_converged(harness);
+    assert_eq!(
+        harness.world.audit().created,
+        harness.world.audit().resources as u64,
+        "a resource was created twice"
+    );
     ended.is_none()
 }
 
@@ -77,8 +84,8 @@ fn killed_at_every_step_boundary_the_next_apply_makes_the_same_cluster() {
         for boundary in 1.. {
             let died = Cell::new(false);
             on_sim(async {
-                let rig = Rig::new(small(2), settings.clone());
-                died.set(dies_and_goes_on(&rig, Death::Boundary(boundary)).await);
+                let harness = Harness::new(small(2), settings.clone());
+                died.set(kill_and_resume(&harness, KillTrigger::Boundary(boundary)).await);
             });
             if !died.get() {
                 break;
@@ -93,12 +100,12 @@ fn killed_at_every_step_boundary_the_next_apply_makes_the_same_cluster() {
 #[test]
 fn killed_between_any_two_polls_the_next_apply_makes_the_same_cluster() {
     let mut points = 0;
-    // Every third poll, so that the test is done within seconds; the boundaries above are all of them.
+    // Use every third poll to keep the test fast. The test above covers every step boundary.
     for poll in (1..).step_by(3) {
         let died = Cell::new(false);
         on_sim(async {
-            let rig = Rig::new(small(2), Settings { seed: 9, ..Settings::default() });
-            died.set(dies_and_goes_on(&rig, Death::Poll(poll)).await);
+            let harness = Harness::new(small(2), Settings { seed: 9, ..Settings::default() });
+            died.set(kill_and_resume(&harness, KillTrigger::Poll(poll)).await);
         });
         if !died.get() {
             break;
@@ -115,9 +122,9 @@ fn a_destroy_that_was_killed_anywhere_is_finished_by_the_next() {
     for poll in 1.. {
         let died = Cell::new(false);
         on_sim(async {
-            let rig = Rig::new(small(2), Settings::default());
-            rig.apply().await.expect("rendered").0.progress.expect("ended");
-            let (engine, _, canceller) = rig.engine();
+            let harness = Harness::new(small(2), Settings::default());
+            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            let (engine, _, canceller) = harness.engine();
             let polls = Cell::new(0);
             let dead = || {
                 polls.set(polls.get() + 1);
@@ -125,9 +132,9 @@ fn a_destroy_that_was_killed_anywhere_is_finished_by_the_next() {
             };
             died.set(until(engine.destroy(), dead).await.is_none());
             drop((engine, canceller));
-            let (outcome, _) = rig.destroy().await;
+            let (outcome, _) = harness.destroy().await;
             assert_eq!(outcome.progress, Some(Progress::Converged));
-            assert_eq!((rig.world.audit().resources, rig.world.audit().agents), (0, 0));
+            assert_eq!((harness.world.audit().resources, harness.world.audit().agents), (0, 0));
         });
         if !died.get() {
             break;
@@ -142,29 +149,29 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn killed_again_and_again_on_a_faulty_world_it_still_converges(
+    fn apply_converges_despite_repeated_kills_and_provider_faults(
         seed in any::<u64>(),
         agents in 0..6_u32,
-        deaths in proptest::collection::vec(1..120_usize, 1..5),
+        kills in proptest::collection::vec(1..120_usize, 1..5),
         (before, after) in (0.0..0.3_f64, 0.0..0.3_f64),
     ) {
         on_sim(async {
             let faults = Faults { before, after, ..Faults::default() };
-            let rig = Rig::new(small(agents), Settings { seed, faults, ..Settings::default() });
-            for poll in deaths {
-                let (engine, _, canceller) = rig.engine();
+            let harness = Harness::new(small(agents), Settings { seed, faults, ..Settings::default() });
+            for poll in kills {
+                let (engine, _, canceller) = harness.engine();
                 let polls = Cell::new(0);
                 let dead = || {
                     polls.set(polls.get() + 1);
                     polls.get() >= poll
                 };
-                until(engine.converge(rig.desired()), dead).await;
+                until(engine.converge(harness.desired()), dead).await;
                 drop((engine, canceller));
-                assert_nothing_twice(&rig);
+                assert_no_duplicates(&harness);
             }
-            let outcome = rig.apply_until_seen().await.expect("rendered");
+            let outcome = harness.apply_until_observed().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert_whole(&rig);
+            assert_converged(&harness);
         });
     }
 }

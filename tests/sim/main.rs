@@ -1,5 +1,5 @@
-//! What is planned, proven and carried out in simulated worlds, and the rules of the tree. In one program: each of its own would
-//! take as long to link as all of them take to run.
+//! Planner and engine tests in the simulator, and checks of the repository. They share one binary, because
+//! linking each one separately would take as long as running them all.
 
 mod agent_update;
 mod availability;

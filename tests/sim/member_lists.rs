@@ -1,19 +1,19 @@
-//! Charters: what is planned for members by what is written down of them, in worlds that are drawn by hand.
+//! Membership changes that the planner derives from the recorded member lists, on hand-edited fixtures.
 
 use std::collections::BTreeMap;
 
 use castrum_config::stack::Stack;
-use castrum_model::manifest::MemberOrder;
-use castrum_model::membership::{MemberChange, Pending};
+use castrum_model::manifest::MemberOperation;
+use castrum_model::membership::{MemberChange, PendingMemberChange};
 use castrum_model::names::{ComponentName, Role, Timestamp};
 use castrum_model::resource::{ExistingMachine, ResourceSpec};
 use castrum_model::status::Phase;
 use castrum_planner::forecast::forecast;
-use castrum_planner::membership::{OtherMasters, masters_to_pin};
-use castrum_planner::plan::{Action, Area, Progress};
-use castrum_planner::safety::prove;
+use castrum_planner::membership::{MasterChangeError, masters_to_pin};
+use castrum_planner::plan::{Action, FailureArea, Progress};
+use castrum_planner::safety::check_disruption;
 use castrum_tests::cluster::{Cluster, small, with_masters};
-use castrum_tests::fixture::{Sketch, machine, name};
+use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
 use serde_json::json;
 
@@ -22,312 +22,334 @@ fn component(text: &str) -> ComponentName {
 }
 
 #[test]
-fn nobody_is_changed_while_members_that_are_declared_no_more_may_be_missed() {
-    let whole = Sketch::whole(&with_masters(5));
+fn masters_are_not_changed_while_undeclared_members_count_for_quorum() {
+    let converged = PlanFixture::converged(&with_masters(5));
     let mut fewer = with_masters(3).set("store", "quota", json!(11));
-    fewer.lock.state.copy_membership(&whole.desired.state);
-    let mut sketch = Sketch { desired: fewer.desired(), ..whole };
+    fewer.lock.state.copy_membership(&converged.desired.state);
+    let mut fixture = PlanFixture { desired: fewer.desired(), ..converged };
     for master in ["masters-4", "masters-5"] {
-        sketch.phase(master, "store", Phase::Failing);
+        fixture.set_phase(master, "store", Phase::Failing);
     }
-    let steps = sketch.steps();
+    let steps = fixture.steps();
     assert!(
         !steps.iter().any(|step| step.starts_with("publish masters-")),
         "2 of 5 would be left: {steps:?}"
     );
-    assert_eq!(sketch.waits("change of masters-1"), "masters-4 to be expelled first");
+    assert_eq!(fixture.waits_for("change of masters-1"), "masters-4 to be removed as a member first");
 }
 
 #[test]
-fn who_is_a_member_of_nothing_yet_is_missed_by_nobody() {
-    let whole = Sketch::whole(&with_masters(3));
+fn masters_that_have_not_joined_do_not_block_a_change() {
+    let converged = PlanFixture::converged(&with_masters(3));
     let mut grown = with_masters(5).set("runtime", "level", json!(2));
-    grown.lock.state.copy_membership(&whole.desired.state);
-    let mut sketch = Sketch { desired: grown.desired(), ..whole };
+    grown.lock.state.copy_membership(&converged.desired.state);
+    let mut fixture = PlanFixture { desired: grown.desired(), ..converged };
     for master in ["masters-2", "masters-3"] {
-        sketch.phase(master, "panel", Phase::Failing);
+        fixture.set_phase(master, "panel", Phase::Failing);
     }
-    let steps = sketch.steps();
+    let steps = fixture.steps();
     assert!(steps.iter().any(|step| step.starts_with("publish masters-2@")), "{steps:?}");
 }
 
 #[test]
-fn who_leaves_and_is_silent_is_expelled_before_one_without_whom_it_is_missed() {
-    let whole = Sketch::whole(&with_masters(3));
+fn unreachable_leaving_member_is_removed_before_a_healthy_one() {
+    let converged = PlanFixture::converged(&with_masters(3));
     let mut fewer = with_masters(1);
-    fewer.lock.state.copy_membership(&whole.desired.state);
+    fewer.lock.state.copy_membership(&converged.desired.state);
     fewer.lock.state.edit_members(|members| {
         let store = members.get_mut("store").expect("it has members");
-        let (asked, node) = (name("masters-1"), name("masters-3"));
-        let address = store.seats[&node].address;
-        *store = store.asking(Pending { asked, what: MemberChange::Expel, node, address });
+        let (executor, node) = (name("masters-1"), name("masters-3"));
+        let address = store.members[&node].address;
+        *store =
+            store.begin_change(PendingMemberChange { executor, kind: MemberChange::Remove, node, address });
     });
-    let mut sketch = Sketch { desired: fewer.desired(), ..whole };
-    let expelled = |sketch: &Sketch| {
-        sketch.plan().steps.into_iter().find_map(|step| match step.action {
-            Action::Charter { charter, .. } => charter.change.map(|pending| pending.node),
+    let mut fixture = PlanFixture { desired: fewer.desired(), ..converged };
+    let member_to_remove = |fixture: &PlanFixture| {
+        fixture.plan().steps.into_iter().find_map(|step| match step.action {
+            Action::SetMembers { member_list, .. } => member_list.change.map(|pending| pending.node),
             _ => None,
         })
     };
-    assert_eq!(expelled(&sketch), None, "masters-3 is under way");
-    let seen = sketch.observed.nodes.get_mut(&name("masters-2")).expect("known");
-    seen.heard.as_mut().expect("heard").at = Timestamp(0);
-    assert_eq!(expelled(&sketch), Some(name("masters-2")));
+    assert_eq!(member_to_remove(&fixture), None, "masters-3 is under way");
+    let observed_node = fixture.observed.nodes.get_mut(&name("masters-2")).expect("known");
+    observed_node.heartbeat.as_mut().expect("a heartbeat").at = Timestamp(0);
+    assert_eq!(member_to_remove(&fixture), Some(name("masters-2")));
 }
 
 #[test]
-fn who_lacks_a_seat_is_let_in_though_what_stands_on_that_has_one_for_it() {
-    let whole = Sketch::whole(&with_masters(3));
+fn missing_member_is_added_even_if_a_dependent_component_lists_it() {
+    let converged = PlanFixture::converged(&with_masters(3));
     let mut cluster = with_masters(3);
-    cluster.lock.state.copy_membership(&whole.desired.state);
+    cluster.lock.state.copy_membership(&converged.desired.state);
     cluster.lock.state.edit_members(|members| {
         let store = members.get_mut("store").expect("it has members");
-        store.seats.remove(&name("masters-3"));
+        store.members.remove(&name("masters-3"));
     });
-    let mut sketch = Sketch { desired: cluster.desired(), ..whole };
+    let mut fixture = PlanFixture { desired: cluster.desired(), ..converged };
     for component in ["net", "pool", "store"] {
-        sketch.close("masters-3", component);
+        fixture.disable("masters-3", component);
     }
-    // It is not well there before it is let in: only the others are asked whether all is well.
-    let waits = sketch.waits("members of store");
-    assert!(waits.starts_with("check members of store to be ok on masters-1"), "{waits}");
-    assert!(waits.ends_with("before masters-3 is admitted"), "{waits}");
+    // The node cannot be healthy before it is added, so only the other members are checked.
+    let waits = fixture.waits_for("members of store");
+    assert!(waits.starts_with("check members of store to pass on masters-1"), "{waits}");
+    assert!(waits.ends_with("before masters-3 is added"), "{waits}");
 }
 
 #[test]
-fn nobody_joins_through_a_master_whose_machine_is_gone() {
-    let mut sketch = Sketch::whole(&with_masters(3));
-    let lost = sketch.desired.state.bootstrap_nodes()["pool"].clone();
-    sketch.observed.gone(&machine(lost.as_str()));
-    sketch.observed.nodes.get_mut(&lost).expect("known").heard = None;
-    let next = sketch.plan().steps.into_iter().find_map(|step| match step.action {
-        Action::Found { component, node, instead_of } if component.as_str() == "pool" => {
+fn lost_bootstrap_node_is_replaced_by_another_master() {
+    let mut fixture = PlanFixture::converged(&with_masters(3));
+    let lost = fixture.desired.state.bootstrap_nodes()["pool"].clone();
+    fixture.observed.record_deletion(&machine(lost.as_str()));
+    fixture.observed.nodes.get_mut(&lost).expect("known").heartbeat = None;
+    let next = fixture.plan().steps.into_iter().find_map(|step| match step.action {
+        Action::SetBootstrapNode { component, node, replaces: instead_of }
+            if component.as_str() == "pool" =>
+        {
             Some((node, instead_of))
         }
         _ => None,
     });
-    let (next, former) = next.expect("another founder");
+    let (next, former) = next.expect("another bootstrap node");
     assert!(next != lost && former == Some(lost), "{next}");
 }
 
 #[test]
-fn of_two_masters_that_are_replaced_the_one_that_is_furthest_comes_back_first() {
-    let mut sketch = Sketch::whole(&with_masters(5));
+fn most_advanced_master_replacement_finishes_first() {
+    let mut fixture = PlanFixture::converged(&with_masters(5));
     let (slow, fast) = (name("masters-2"), name("masters-4"));
-    sketch.desired.state.mark_for_replacement([slow.clone(), fast.clone()]);
-    sketch.desired.state.edit_members(|members| {
-        for (component, charter) in members {
-            charter.seats.remove(&fast);
+    fixture.desired.state.mark_for_replacement([slow.clone(), fast.clone()]);
+    fixture.desired.state.edit_members(|members| {
+        for (component, member_list) in members {
+            member_list.members.remove(&fast);
             if component.as_str() != "store" {
-                charter.seats.remove(&slow);
+                member_list.members.remove(&slow);
             }
         }
     });
-    let steps = sketch.steps();
+    let steps = fixture.steps();
     assert!(steps.iter().any(|step| step.ends_with("masters-4")), "{steps:?}");
-    assert_eq!(sketch.waits("members of store"), "", "masters-2 stays in it for now");
+    assert_eq!(fixture.waits_for("members of store"), "", "masters-2 stays in it for now");
 }
 
 #[test]
-fn a_change_is_asked_of_one_member_at_a_time_and_of_another_when_that_is_gone() {
-    let mut sketch = Sketch::whole(&small(1));
+fn member_operation_goes_to_one_member_and_moves_if_that_member_is_lost() {
+    let mut fixture = PlanFixture::converged(&small(1));
     let mut grown = small(1);
     grown.blueprint.groups.get_mut("masters").expect("a group").count = 5;
-    let whole = sketch.desired.clone();
-    sketch.desired = grown.desired();
-    sketch.desired.state.copy_membership(&whole.state);
-    let asks = |sketch: &Sketch| -> BTreeMap<String, Action> {
-        let steps = sketch.plan().steps.into_iter();
+    let converged = fixture.desired.clone();
+    fixture.desired = grown.desired();
+    fixture.desired.state.copy_membership(&converged.state);
+    let member_steps = |fixture: &PlanFixture| -> BTreeMap<String, Action> {
+        let steps = fixture.plan().steps.into_iter();
         steps
-            .filter(|step| step.id.to_string().starts_with("members of"))
+            .filter(|step| step.id.to_string().starts_with("record members of"))
             .map(|step| (step.id.to_string(), step.action))
             .collect()
     };
-    assert_eq!(asks(&sketch), BTreeMap::new(), "nobody new is heard yet");
-    // The machine of a member is gone for good: it is expelled by another, and by a third when that goes as well.
-    let mut sketch = Sketch { desired: whole, ..Sketch::whole(&small(1)) };
-    let gone = |sketch: &mut Sketch, node: &str| {
-        sketch.observed.gone(&machine(node));
-        sketch.observed.nodes.get_mut(&name(node)).expect("known").heard = None;
+    assert_eq!(member_steps(&fixture), BTreeMap::new(), "no new master has joined yet");
+    // A member's machine is lost. A second member removes it, and a third takes over when the second is lost
+    // too.
+    let mut fixture = PlanFixture { desired: converged, ..PlanFixture::converged(&small(1)) };
+    let gone = |fixture: &mut PlanFixture, node: &str| {
+        fixture.observed.record_deletion(&machine(node));
+        fixture.observed.nodes.get_mut(&name(node)).expect("known").heartbeat = None;
     };
-    gone(&mut sketch, "masters-3");
-    let begun = asks(&sketch);
+    gone(&mut fixture, "masters-3");
+    let begun = member_steps(&fixture);
     assert_eq!(begun.len(), 1, "{begun:?}");
-    let Some(Action::Charter { component, charter }) = begun.into_values().next() else {
-        panic!("no charter")
+    let Some(Action::SetMembers { component, member_list }) = begun.into_values().next() else {
+        panic!("no member list step")
     };
-    let asked = charter.change.as_ref().expect("a change").asked.clone();
-    assert_eq!((component.as_str(), asked.as_str()), ("store", "masters-1"));
-    sketch.desired = sketch.desired.with_members(component.clone(), charter);
-    assert_eq!(asks(&sketch), BTreeMap::new(), "the next is not begun beside it");
-    gone(&mut sketch, "masters-1");
-    let again = asks(&sketch);
-    let Some(Action::Charter { charter, .. }) = again.into_values().next() else { panic!("no charter") };
-    assert_eq!(charter.change.expect("a change").asked.as_str(), "masters-2");
+    let executor = member_list.change.as_ref().expect("a change").executor.clone();
+    assert_eq!((component.as_str(), executor.as_str()), ("store", "masters-1"));
+    fixture.desired = fixture.desired.with_members(component.clone(), member_list);
+    assert_eq!(member_steps(&fixture), BTreeMap::new(), "no second change starts concurrently");
+    gone(&mut fixture, "masters-1");
+    let again = member_steps(&fixture);
+    let Some(Action::SetMembers { member_list, .. }) = again.into_values().next() else {
+        panic!("no member list step")
+    };
+    assert_eq!(member_list.change.expect("a change").executor.as_str(), "masters-2");
 }
 
 #[test]
-fn an_order_that_was_carried_out_after_all_is_undone_by_the_one_in_its_place() {
-    let (store, whole) = (component("store"), Sketch::whole(&with_masters(3)));
+fn superseded_member_addition_is_undone_by_a_removal() {
+    let (store, converged) = (component("store"), PlanFixture::converged(&with_masters(3)));
     let mut grown = with_masters(5);
-    grown.lock.state.copy_membership(&whole.desired.state);
-    let (asked, node, address) = (name("masters-1"), name("masters-4"), "10.0.0.99".parse().expect("one"));
-    let pending = Pending { asked, what: MemberChange::Admit, node: node.clone(), address };
-    let charter = whole.desired.state.members()[&store].asking(pending);
-    let mut sketch = Sketch { desired: grown.desired().with_members(store.clone(), charter), ..whole };
-    let next = |sketch: &Sketch| {
-        sketch.plan().steps.into_iter().find_map(|step| match step.action {
-            Action::Charter { charter, .. } => Some(charter),
+    grown.lock.state.copy_membership(&converged.desired.state);
+    let (executor, node, address) = (name("masters-1"), name("masters-4"), "10.0.0.99".parse().expect("one"));
+    let pending = PendingMemberChange { executor, kind: MemberChange::Add, node: node.clone(), address };
+    let member_list = converged.desired.state.members()[&store].begin_change(pending);
+    let mut fixture =
+        PlanFixture { desired: grown.desired().with_members(store.clone(), member_list), ..converged };
+    let next = |fixture: &PlanFixture| {
+        fixture.plan().steps.into_iter().find_map(|step| match step.action {
+            Action::SetMembers { member_list, .. } => Some(member_list),
             _ => None,
         })
     };
-    assert_eq!(next(&sketch), None, "it is waited for");
-    sketch.observed.gone(&machine("masters-3"));
-    sketch.observed.nodes.get_mut(&name("masters-3")).expect("known").heard = None;
-    let instead = next(&sketch).expect("nobody is let in beside a dead one");
+    assert_eq!(next(&fixture), None, "it is waited for");
+    fixture.observed.record_deletion(&machine("masters-3"));
+    fixture.observed.nodes.get_mut(&name("masters-3")).expect("known").heartbeat = None;
+    let instead = next(&fixture).expect("no member is added while another is dead");
     let change = instead.change.clone().expect("a change");
-    assert_eq!((change.asked.as_str(), change.what, &change.node), ("masters-1", MemberChange::Expel, &node));
-    // Whoever was asked before and may still do it keeps everything else from being asked for.
-    let mut elsewhere = sketch.clone();
+    assert_eq!(
+        (change.executor.as_str(), change.kind, &change.node),
+        ("masters-1", MemberChange::Remove, &node)
+    );
+    // A member that may still run an earlier operation blocks all new operations.
+    let mut elsewhere = fixture.clone();
     let other = elsewhere.observed.nodes.get_mut(&name("masters-2")).expect("known");
-    let manifest = std::sync::Arc::make_mut(other.manifest.as_mut().expect("held"));
-    let (what, script) = (MemberChange::Admit, String::new());
-    let order = MemberOrder { serial: instead.serial - 1, what, node: node.clone(), address, script };
-    manifest.orders.insert(store.clone(), order);
+    let manifest = std::sync::Arc::make_mut(other.manifest.as_mut().expect("a manifest"));
+    let (what, script) = (MemberChange::Add, String::new());
+    let operation =
+        MemberOperation { serial: instead.serial - 1, kind: what, node: node.clone(), address, script };
+    manifest.member_operations.insert(store.clone(), operation);
     assert_eq!(next(&elsewhere), None);
-    sketch.desired = sketch.desired.with_members(store.clone(), instead.clone());
-    let has_done = |sketch: &mut Sketch, serial| {
-        sketch.says("masters-1", |status| {
-            status.components.get_mut(&store).expect("carried").seated = Some(serial);
+    fixture.desired = fixture.desired.with_members(store.clone(), instead.clone());
+    let has_done = |fixture: &mut PlanFixture, serial| {
+        fixture.edit_status("masters-1", |status| {
+            status.components.get_mut(&store).expect("installed").last_member_operation = Some(serial);
         });
     };
-    has_done(&mut sketch, instead.serial - 1);
-    assert_eq!(next(&sketch), None, "it has let the other in, and not expelled it yet");
-    has_done(&mut sketch, instead.serial);
-    let done = next(&sketch).expect("it has done that");
-    assert!(done.change.is_none() && !done.seats.contains_key(&node), "{done:?}");
+    has_done(&mut fixture, instead.serial - 1);
+    assert_eq!(next(&fixture), None, "the addition ran, but the removal has not");
+    has_done(&mut fixture, instead.serial);
+    let done = next(&fixture).expect("it has done that");
+    assert!(done.change.is_none() && !done.members.contains_key(&node), "{done:?}");
 }
 
 #[test]
-fn masters_of_whom_nothing_is_written_down_stay() {
-    // Those that are not declared any more are kept, and nobody is let in.
-    let whole = Sketch::whole(&small(1));
+fn masters_are_unchanged_without_a_recorded_member_list() {
+    // Undeclared masters are kept, and new ones are not added.
+    let converged = PlanFixture::converged(&small(1));
     for (count, touched) in [(1, "masters-3"), (5, "masters-4")] {
         let mut other = small(1);
         other.blueprint.groups.get_mut("masters").expect("a group").count = count;
-        let mut sketch = whole.clone();
-        sketch.desired = other.desired().with_bootstrap_nodes(whole.desired.state.bootstrap_nodes());
-        assert!(!sketch.steps().iter().any(|step| step.contains(touched)), "{:?}", sketch.steps());
-        // Where it is written down, both are worked on.
-        sketch.desired.state.set_members(whole.desired.state.members());
-        let plan = sketch.plan();
+        let mut fixture = converged.clone();
+        fixture.desired = other.desired().with_bootstrap_nodes(converged.desired.state.bootstrap_nodes());
+        assert!(!fixture.steps().iter().any(|step| step.contains(touched)), "{:?}", fixture.steps());
+        // With a recorded member list, both changes are planned.
+        fixture.desired.state.set_members(converged.desired.state.members());
+        let plan = fixture.plan();
         let worked_on = plan.steps.iter().map(|step| format!("{} {}", step.id, step.reason));
         let mut all = worked_on.chain(plan.blocked.iter().map(|blocked| blocked.subject.to_string()));
         assert!(all.any(|text| text.contains(touched)), "{plan:#?}");
-        assert!(!plan.debt.iter().any(|debt| debt.area == Area::Safety), "{:#?}", plan.debt);
+        assert!(
+            !plan.failures.iter().any(|failure| failure.area == FailureArea::Safety),
+            "{:#?}",
+            plan.failures
+        );
     }
 }
 
 #[test]
-fn who_has_no_majority_lets_nobody_in() {
-    let whole = Sketch::whole(&small(1));
+fn masters_cannot_be_added_without_a_majority() {
+    let converged = PlanFixture::converged(&small(1));
     let pinned = ["masters-1", "masters-2", "masters-3"].map(name).into();
     let declaring = |change: &dyn Fn(&mut castrum_config::blueprint::Blueprint)| {
         let mut cluster = small(1);
         change(&mut cluster.blueprint);
         let mut desired = cluster.desired();
-        desired.state.set_members(whole.desired.state.members());
+        desired.state.set_members(converged.desired.state.members());
         desired
     };
     let masters = |count| {
         declaring(&move |blueprint| blueprint.groups.get_mut("masters").expect("a group").count = count)
     };
     for count in [1, 5] {
-        assert!(masters_to_pin(&pinned, &masters(count), &whole.observed).is_ok(), "{count}");
+        assert!(masters_to_pin(&pinned, &masters(count), &converged.observed).is_ok(), "{count}");
     }
     let renamed = declaring(&|blueprint| {
         let group = blueprint.groups.remove("masters").expect("a group");
         blueprint.groups.insert("heads".parse().expect("a name"), group);
     });
     let heads = Ok(["heads-1", "heads-2", "heads-3"].map(name).into());
-    assert_eq!(masters_to_pin(&pinned, &renamed, &whole.observed), heads, "the former ones let them in");
-    let mut observed = whole.observed.clone();
-    observed.gone(&machine("masters-3"));
+    assert_eq!(
+        masters_to_pin(&pinned, &renamed, &converged.observed),
+        heads,
+        "the old masters add the new ones"
+    );
+    let mut observed = converged.observed.clone();
+    observed.record_deletion(&machine("masters-3"));
     assert!(masters_to_pin(&pinned, &masters(5), &observed).is_ok(), "a majority is there");
-    observed.gone(&machine("masters-2"));
+    observed.record_deletion(&machine("masters-2"));
     let refused = masters_to_pin(&pinned, &masters(5), &observed);
-    assert_eq!(refused, Err(OtherMasters::NoMajority { there: 1, all: 3 }));
-    let mut observed = whole.observed.clone();
-    observed.gone(&machine("masters-1"));
-    assert!(masters_to_pin(&pinned, &masters(1), &observed).is_ok(), "those that go let it in anew");
+    assert_eq!(refused, Err(MasterChangeError::NoMajority { present: 1, all: 3 }));
+    let mut observed = converged.observed.clone();
+    observed.record_deletion(&machine("masters-1"));
+    assert!(masters_to_pin(&pinned, &masters(1), &observed).is_ok(), "the leaving masters add it again");
 }
 
 #[test]
-fn a_machine_that_was_lent_is_no_master_of_another_name() {
-    let whole = Sketch::whole(&small(1));
+fn existing_host_cannot_become_a_master_under_another_name() {
+    let converged = PlanFixture::converged(&small(1));
     let pinned = ["masters-1", "masters-2", "masters-3"].map(name).into();
     let mut cluster = small(1);
     let group = cluster.blueprint.groups.remove("masters").expect("a group");
     cluster.blueprint.groups.insert("heads".parse().expect("a name"), group);
     let mut desired = cluster.desired();
-    desired.state.set_members(whole.desired.state.members());
-    let lent = whole.observed.resources[&machine("masters-2")].id.clone();
+    desired.state.set_members(converged.desired.state.members());
+    let host_id = converged.observed.resources[&machine("masters-2")].id.clone();
     for (path, spec) in std::sync::Arc::make_mut(&mut desired.resources).iter_mut() {
         if let (ResourceSpec::Machine(spec), "heads-1") = (spec, path.name.as_str()) {
-            let (address, none) = (lent.clone(), None::<String>);
+            let (address, none) = (host_id.clone(), None::<String>);
             let (user, key, host_key) = (none.clone(), none.clone(), none);
             spec.existing =
                 Some(ExistingMachine { address, private_address: None, port: None, user, key, host_key });
         }
     }
-    let refused = masters_to_pin(&pinned, &desired, &whole.observed);
+    let refused = masters_to_pin(&pinned, &desired, &converged.observed);
     let (node, member) = (name("heads-1"), name("masters-2"));
-    assert_eq!(refused, Err(OtherMasters::OtherName { node, member }));
+    assert_eq!(refused, Err(MasterChangeError::HostRenamed { node, member }));
 }
 
-/// Those that go are not missed when they are gone.
+/// Removed masters no longer count towards quorum.
 #[test]
-fn the_way_to_masters_of_other_names_is_proven() {
+fn renaming_the_master_group_passes_the_disruption_check() {
     let stack = Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("valid");
     let cluster = |masters| Cluster::new(stack.clone()).group(masters, Role::Master, 3);
-    let whole = Sketch::whole(&cluster("masters"));
+    let converged = PlanFixture::converged(&cluster("masters"));
     let mut other = cluster("heads");
-    other.lock.state.copy_membership(&whole.desired.state);
+    other.lock.state.copy_membership(&converged.desired.state);
     let desired = other.desired();
-    let foreseen = forecast(&desired, &whole.observed, whole.now).expect("rendered");
-    assert_eq!(foreseen.progress, Progress::Converged);
-    let proof = prove(&desired, &whole.observed, &foreseen, &[], whole.now);
-    assert!(proof.holds(), "{:#?}", proof.breaches);
+    let preview = forecast(&desired, &converged.observed, converged.now).expect("rendered");
+    assert_eq!(preview.progress, Progress::Converged);
+    let report = check_disruption(&desired, &converged.observed, &preview, &[], converged.now);
+    assert!(report.is_safe(), "{:#?}", report.violations);
 }
 
-/// What the stack asks a member for, on a cluster of three of which one was lost.
+/// Renders the membership scripts of the `swarm` stack for a cluster of three masters.
 #[test]
-fn the_scripts_of_the_stack_are_rendered_for_the_member_that_is_asked() {
+fn membership_scripts_are_rendered_for_the_executing_member() {
     let stack = Stack::read(&castrum_config::stacks::files("swarm").expect("a stack")).expect("valid");
     let cluster = Cluster::new(stack).group("masters", Role::Master, 3);
-    let mut sketch = Sketch::whole(&cluster);
-    let address = sketch.desired.state.members()[&component("etcd")].seats[&name("masters-3")].address;
+    let mut fixture = PlanFixture::converged(&cluster);
+    let address = fixture.desired.state.members()[&component("etcd")].members[&name("masters-3")].address;
     for (component, what) in [
-        ("etcd", MemberChange::Admit),
+        ("etcd", MemberChange::Add),
         ("etcd", MemberChange::Promote),
-        ("etcd", MemberChange::Expel),
-        ("swarm", MemberChange::Expel),
+        ("etcd", MemberChange::Remove),
+        ("swarm", MemberChange::Remove),
     ] {
         let component = self::component(component);
-        let pending = Pending { asked: name("masters-1"), what, node: name("masters-3"), address };
-        let charter = sketch.desired.state.members()[&component].asking(pending);
-        let whole = sketch.desired.clone();
-        sketch.desired = whole.with_members(component.clone(), charter);
-        let mut asked = sketch.plan().steps.into_iter().filter_map(|step| match step.action {
-            Action::Publish { manifest, .. } => Some((manifest.node.clone(), manifest.orders.clone())),
+        let pending =
+            PendingMemberChange { executor: name("masters-1"), kind: what, node: name("masters-3"), address };
+        let member_list = fixture.desired.state.members()[&component].begin_change(pending);
+        let converged = fixture.desired.clone();
+        fixture.desired = converged.with_members(component.clone(), member_list);
+        let mut recipients = fixture.plan().steps.into_iter().filter_map(|step| match step.action {
+            Action::Publish { manifest, .. } => {
+                Some((manifest.node.clone(), manifest.member_operations.clone()))
+            }
             _ => None,
         });
-        let (node, orders) = asked.next().expect("somebody is asked");
-        assert_eq!((node.as_str(), orders.len(), asked.next()), ("masters-1", 1, None));
-        let script = &orders[&component].script;
+        let (node, operations) = recipients.next().expect("a member receives the operation");
+        assert_eq!((node.as_str(), operations.len(), recipients.next()), ("masters-1", 1, None));
+        let script = &operations[&component].script;
         assert!(!script.contains("{{node") && script.contains("/opt/castrum/active/"), "{script}");
         let parsed = std::process::Command::new("sh").args(["-n", "-c", script]).output().expect("a shell");
         assert!(parsed.status.success(), "{script}");
-        sketch.desired = whole;
+        fixture.desired = converged;
     }
 }

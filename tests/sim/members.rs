@@ -1,4 +1,5 @@
-//! Members: masters come and go one at a time, the dead before their successors, and no majority is ever lost by our own hand.
+//! Masters join and leave one at a time, dead members are removed before their replacements join, and no
+//! change breaks quorum.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -7,16 +8,16 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::task::{Context, Poll};
 
-use castrum_model::membership::{MemberChange, Since};
+use castrum_model::membership::{MemberChange, MemberOrigin};
 use castrum_model::names::{ComponentName, NodeName, Role};
-use castrum_planner::event::What;
-use castrum_planner::plan::{Area, Progress};
+use castrum_planner::event::EventKind;
+use castrum_planner::plan::{FailureArea, Progress};
 use castrum_provider::Provider as _;
-use castrum_provider_sim::{Faults, Happened, Happening, Latencies, Range, Settings, Trouble};
-use castrum_tests::assertions::assert_whole;
+use castrum_provider_sim::{Faults, Latencies, NodeFaults, Range, Settings, SimEvent, SimEventKind};
+use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{Cluster, small, with_masters};
 use castrum_tests::fixture::{machine, name};
-use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::harness::{Harness, on_sim};
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -24,9 +25,9 @@ fn component(text: &str) -> ComponentName {
     text.parse().expect("a name")
 }
 
-/// What the world says of members, kept by the order of what happened.
+/// Tracks the members of the store from simulator events.
 #[derive(Default)]
-struct Watch {
+struct MemberTracker {
     voters: BTreeSet<(NodeName, IpAddr)>,
     learners: BTreeSet<(NodeName, IpAddr)>,
     off: BTreeSet<NodeName>,
@@ -34,13 +35,13 @@ struct Watch {
     changes: Vec<String>,
 }
 
-impl Watch {
-    /// The members that the store was founded with.
-    fn of(rig: &Rig) -> Self {
-        let lock = rig.project.lock();
-        let charter = &lock.state.members()[&component("store")];
-        assert!(charter.seats.values().all(|seat| seat.since == Since::Founding));
-        let voters = charter.seats.iter().map(|(node, seat)| (node.clone(), seat.address));
+impl MemberTracker {
+    /// Starts from the members that the store was bootstrapped with.
+    fn new(harness: &Harness) -> Self {
+        let lock = harness.project.lock();
+        let member_list = &lock.state.members()[&component("store")];
+        assert!(member_list.members.values().all(|member| member.origin == MemberOrigin::Bootstrap));
+        let voters = member_list.members.iter().map(|(node, member)| (node.clone(), member.address));
         Self { voters: voters.collect(), ..Self::default() }
     }
 
@@ -48,27 +49,27 @@ impl Watch {
         self.voters.iter().filter(|(node, _)| !self.off.contains(node)).count()
     }
 
-    /// Takes in what happened, and holds each change to what must be true then.
-    fn take(&mut self, happenings: &[Happening]) {
+    /// Processes events and asserts the preconditions of each membership change.
+    fn process(&mut self, events: &[SimEvent]) {
         let store = component("store");
-        for Happening { node, what, .. } in happenings {
+        for SimEvent { node, kind: what, .. } in events {
             match what {
-                Happened::Off => {
+                SimEventKind::PoweredOff => {
                     self.off.insert(node.clone());
                     self.healthy.remove(node);
                 }
-                Happened::Made => {
+                SimEventKind::Created => {
                     self.off.remove(node);
                 }
-                Happened::Healthy(component) if *component == store => {
+                SimEventKind::Healthy(component) if *component == store => {
                     self.healthy.insert(node.clone());
                 }
-                Happened::Restarting(component, ..) if *component == store => {
+                SimEventKind::Restarting(component, ..) if *component == store => {
                     panic!("the store was restarted on {node}");
                 }
-                Happened::Seated(component, what, whom, address) if *component == store => {
-                    self.changes.push(format!("{} {whom}", what.as_str()));
-                    self.change((node, whom), *what, (whom.clone(), *address));
+                SimEventKind::MembersChanged(component, what, target, address) if *component == store => {
+                    self.changes.push(format!("{} {target}", what.as_str()));
+                    self.change((node, target), *what, (target.clone(), *address));
                 }
                 _ => {}
             }
@@ -77,335 +78,387 @@ impl Watch {
 
     fn change(
         &mut self,
-        (asked, whom): (&NodeName, &NodeName),
+        (executor, target): (&NodeName, &NodeName),
         what: MemberChange,
         member: (NodeName, IpAddr),
     ) {
-        let said = || format!("{asked} was to {} {whom}", what.as_str());
-        assert!(self.voters.iter().any(|(voter, _)| voter == asked), "{}: it has no vote itself", said());
-        assert!(self.alive() * 2 > self.voters.len(), "{}: without a majority", said());
+        let context = || format!("{executor} ran `{}` for {target}", what.as_str());
+        assert!(
+            self.voters.iter().any(|(voter, _)| voter == executor),
+            "{}: the executor is not a voter",
+            context()
+        );
+        assert!(self.alive() * 2 > self.voters.len(), "{}: without a majority", context());
         match what {
-            MemberChange::Admit => {
-                assert_eq!(self.alive(), self.voters.len(), "{}: beside a dead one", said());
+            MemberChange::Add => {
+                assert_eq!(self.alive(), self.voters.len(), "{}: another member is dead", context());
                 assert!(
                     self.learners.is_empty() || self.learners.contains(&member),
                     "{}: two at once",
-                    said()
+                    context()
                 );
-                assert!(!self.voters.iter().any(|(voter, _)| voter == whom), "{}: it is one", said());
+                assert!(
+                    !self.voters.iter().any(|(voter, _)| voter == target),
+                    "{}: already a voter",
+                    context()
+                );
                 self.learners.insert(member);
             }
             MemberChange::Promote => {
-                assert!(self.healthy.contains(whom), "{}: it has not caught up", said());
+                assert!(self.healthy.contains(target), "{}: it has not caught up", context());
                 if self.learners.remove(&member) {
                     self.voters.insert(member);
                 }
             }
-            MemberChange::Expel => {
+            MemberChange::Remove => {
                 self.voters.remove(&member);
                 self.learners.remove(&member);
-                assert!(self.alive() * 2 > self.voters.len(), "{}: no majority is left", said());
+                assert!(self.alive() * 2 > self.voters.len(), "{}: no majority is left", context());
             }
         }
     }
 }
 
-/// Applies what is declared, which succeeds, and takes in what happened.
-async fn apply(rig: &Rig, watch: &mut Watch, seen: &mut usize) {
-    let outcome = rig.apply_until_seen().await.expect("rendered");
+/// Applies the cluster, expects convergence, and checks the new events.
+async fn apply(harness: &Harness, tracker: &mut MemberTracker, cursor: &mut usize) {
+    let outcome = harness.apply_until_observed().await.expect("rendered");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    look(rig, watch, seen);
-    assert_settled(rig, watch);
+    process_new_events(harness, tracker, cursor);
+    assert_settled(harness, tracker);
 }
 
-fn look(rig: &Rig, watch: &mut Watch, seen: &mut usize) {
-    let happenings = rig.world.happenings();
-    watch.take(&happenings[*seen..]);
-    *seen = happenings.len();
+fn process_new_events(harness: &Harness, tracker: &mut MemberTracker, cursor: &mut usize) {
+    let events = harness.world.events();
+    tracker.process(&events[*cursor..]);
+    *cursor = events.len();
 }
 
-/// Whoever is declared is a member, with a vote and at its own address, and nobody else is.
-fn assert_settled(rig: &Rig, watch: &Watch) {
-    assert_whole(rig);
-    let desired = rig.desired();
+/// Asserts that the voting members are exactly the declared masters.
+fn assert_settled(harness: &Harness, tracker: &MemberTracker) {
+    assert_converged(harness);
+    let desired = harness.desired();
     let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
     let masters: BTreeSet<NodeName> = masters.map(|(name, _)| name.clone()).collect();
-    for (component, charter) in rig.project.lock().state.members().clone() {
-        assert_eq!(charter.change, None, "{component}");
-        let voters: BTreeSet<NodeName> = charter.voters().map(|(node, _)| node.clone()).collect();
+    for (component, member_list) in harness.project.lock().state.members().clone() {
+        assert_eq!(member_list.change, None, "{component}");
+        let voters: BTreeSet<NodeName> = member_list.voters().map(|(node, _)| node.clone()).collect();
         assert_eq!(voters, masters, "{component}");
     }
-    let voters: BTreeSet<NodeName> = watch.voters.iter().map(|(node, _)| node.clone()).collect();
-    assert_eq!((voters, watch.learners.len()), (masters.clone(), 0));
-    assert!(rig.project.lock().state.bootstrap_nodes().values().all(|founder| masters.contains(founder)));
+    let voters: BTreeSet<NodeName> = tracker.voters.iter().map(|(node, _)| node.clone()).collect();
+    assert_eq!((voters, tracker.learners.len()), (masters.clone(), 0));
+    assert!(
+        harness
+            .project
+            .lock()
+            .state
+            .bootstrap_nodes()
+            .values()
+            .all(|bootstrap_node| masters.contains(bootstrap_node))
+    );
 }
 
-async fn founded(cluster: Cluster, settings: Settings) -> (Rig, Watch, usize) {
-    let rig = Rig::new(cluster, settings);
-    rig.world.record();
-    let outcome = rig.apply_until_seen().await.expect("rendered");
+async fn converged_cluster(cluster: Cluster, settings: Settings) -> (Harness, MemberTracker, usize) {
+    let harness = Harness::new(cluster, settings);
+    harness.world.record();
+    let outcome = harness.apply_until_observed().await.expect("rendered");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    let (mut watch, mut seen) = (Watch::of(&rig), 0);
-    look(&rig, &mut watch, &mut seen);
-    (rig, watch, seen)
+    let (mut tracker, mut cursor) = (MemberTracker::new(&harness), 0);
+    process_new_events(&harness, &mut tracker, &mut cursor);
+    (harness, tracker, cursor)
 }
 
 #[test]
-fn masters_come_and_go_one_at_a_time_and_no_member_that_stays_is_restarted() {
+fn masters_join_and_leave_one_at_a_time_without_restarting_the_others() {
     on_sim(async {
-        let (mut rig, mut watch, mut seen) = founded(with_masters(1), Settings::default()).await;
+        let (mut harness, mut tracker, mut cursor) =
+            converged_cluster(with_masters(1), Settings::default()).await;
         for count in [3, 5, 3, 1] {
-            rig.cluster = with_masters(count);
-            apply(&rig, &mut watch, &mut seen).await;
-            let (_, heard) = rig.apply().await.expect("rendered");
-            assert_eq!(heard.started(), Vec::<String>::new(), "{count}");
+            harness.cluster = with_masters(count);
+            apply(&harness, &mut tracker, &mut cursor).await;
+            let (_, recorder) = harness.apply().await.expect("rendered");
+            assert_eq!(recorder.started(), Vec::<String>::new(), "{count}");
         }
-        // Whoever is ready first comes first.
-        let (come, gone) = watch.changes.split_at(8);
+        // New masters join in the order in which they become ready.
+        let (come, gone) = tracker.changes.split_at(8);
         for pair in come.chunks(2) {
-            assert_eq!(pair[0].strip_prefix("admit"), pair[1].strip_prefix("promote"), "{come:?}");
+            assert_eq!(pair[0].strip_prefix("add"), pair[1].strip_prefix("promote"), "{come:?}");
         }
-        assert_eq!(gone, [5, 4, 3, 2].map(|node| format!("expel masters-{node}")));
+        assert_eq!(gone, [5, 4, 3, 2].map(|node| format!("remove masters-{node}")));
     });
 }
 
 #[test]
-fn a_dead_master_is_expelled_before_a_new_machine_is_let_in_at_another_address() {
+fn dead_master_is_removed_before_its_replacement_is_added() {
     for lost in ["masters-1", "masters-2", "masters-3"] {
         on_sim(async {
-            let (rig, mut watch, mut seen) = founded(small(2), Settings::default()).await;
-            let founders = rig.project.lock().state.bootstrap_nodes().clone();
-            let before = rig.project.lock().state.members()[&component("store")].seats[&name(lost)].address;
-            rig.sim.remove(&machine(lost)).await.expect("lost");
-            apply(&rig, &mut watch, &mut seen).await;
-            let changes = ["expel", "admit", "promote"].map(|what| format!("{what} {lost}"));
-            assert_eq!(watch.changes, changes);
-            let lock = rig.project.lock();
-            let seat = &lock.state.members()[&component("store")].seats[&name(lost)];
-            assert!(seat.address != before && seat.since == Since::Admission);
-            // Whoever founded it and is gone is joined no more, and whoever stands in for it founds nothing.
-            let stands_in = founders.values().any(|founder| founder.as_str() == lost);
+            let (harness, mut tracker, mut cursor) = converged_cluster(small(2), Settings::default()).await;
+            let bootstrap_nodes = harness.project.lock().state.bootstrap_nodes().clone();
+            let before =
+                harness.project.lock().state.members()[&component("store")].members[&name(lost)].address;
+            harness.sim.remove(&machine(lost)).await.expect("lost");
+            apply(&harness, &mut tracker, &mut cursor).await;
+            let changes = ["remove", "add", "promote"].map(|what| format!("{what} {lost}"));
+            assert_eq!(tracker.changes, changes);
+            let lock = harness.project.lock();
+            let member = &lock.state.members()[&component("store")].members[&name(lost)];
+            assert!(member.address != before && member.origin == MemberOrigin::Added);
+            // A lost bootstrap node is replaced in the lock file by another master, which does not bootstrap
+            // again.
+            let was_bootstrap_node =
+                bootstrap_nodes.values().any(|bootstrap_node| bootstrap_node.as_str() == lost);
             assert_eq!(
-                *lock.state.bootstrap_nodes() != founders,
-                stands_in,
+                *lock.state.bootstrap_nodes() != bootstrap_nodes,
+                was_bootstrap_node,
                 "{:?}",
                 lock.state.bootstrap_nodes()
             );
-            let (_, heard) = rig.apply().await.expect("rendered");
-            assert_eq!(heard.started(), Vec::<String>::new(), "{lost}");
+            let (_, recorder) = harness.apply().await.expect("rendered");
+            assert_eq!(recorder.started(), Vec::<String>::new(), "{lost}");
         });
     }
 }
 
 #[test]
-fn a_dead_master_is_replaced_before_a_change_of_the_store_that_waits() {
+fn dead_master_is_replaced_before_a_pending_store_change() {
     for lost in ["masters-1", "masters-3"] {
         on_sim(async {
-            let (mut rig, _, seen) = founded(small(2), Settings::default()).await;
-            rig.sim.remove(&machine(lost)).await.expect("lost");
-            rig.cluster = small(2).set("store", "quota", json!(11));
-            let outcome = rig.apply_until_seen().await.expect("rendered");
+            let (mut harness, _, cursor) = converged_cluster(small(2), Settings::default()).await;
+            harness.sim.remove(&machine(lost)).await.expect("lost");
+            harness.cluster = small(2).set("store", "quota", json!(11));
+            let outcome = harness.apply_until_observed().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert_whole(&rig);
+            assert_converged(&harness);
             let store = component("store");
             let (mut vote, mut restarted) = (None, Vec::new());
-            for (at, happening) in rig.world.happenings().into_iter().enumerate().skip(seen) {
-                match happening.what {
-                    Happened::Seated(of, MemberChange::Promote, ..) if of == store => vote = Some(at),
-                    Happened::Restarting(of, ..) if of == store => restarted.push((happening.node, at)),
+            for (at, event) in harness.world.events().into_iter().enumerate().skip(cursor) {
+                match event.kind {
+                    SimEventKind::MembersChanged(name, MemberChange::Promote, ..) if name == store => {
+                        vote = Some(at);
+                    }
+                    SimEventKind::Restarting(name, ..) if name == store => restarted.push((event.node, at)),
                     _ => {}
                 }
             }
-            assert_eq!(restarted.len(), 2, "who was there is changed once: {restarted:?}");
+            assert_eq!(restarted.len(), 2, "each surviving master restarts once: {restarted:?}");
             assert!(restarted.iter().all(|(_, at)| Some(*at) > vote), "{vote:?} {restarted:?}");
         });
     }
 }
 
 #[test]
-fn who_was_let_in_without_a_vote_and_is_declared_no_more_is_expelled() {
+fn undeclared_learner_is_removed() {
     on_sim(async {
-        let (mut rig, mut watch, mut seen) = founded(with_masters(3), Settings::default()).await;
-        rig.cluster = with_masters(5);
+        let (mut harness, mut tracker, mut cursor) =
+            converged_cluster(with_masters(3), Settings::default()).await;
+        harness.cluster = with_masters(5);
         let learns = || {
-            let charters = rig.project.lock().state.members().clone();
-            charters[&component("store")].seats.values().any(|seat| seat.learning)
+            let member_lists = harness.project.lock().state.members().clone();
+            member_lists[&component("store")].members.values().any(|member| member.is_learner)
         };
         {
-            let (engine, _, _canceller) = rig.engine();
-            let mut run = pin!(engine.converge(rig.desired()));
+            let (engine, _, _canceller) = harness.engine();
+            let mut run = pin!(engine.converge(harness.desired()));
             let until_one_learns = std::future::poll_fn(|cx: &mut Context<'_>| {
-                assert!(run.as_mut().poll(cx).is_pending(), "nobody was let in without a vote");
+                assert!(run.as_mut().poll(cx).is_pending(), "no learner was added");
                 if learns() { Poll::Ready(()) } else { Poll::Pending }
             });
             until_one_learns.await;
         }
-        let learner = rig.project.lock().state.members()[&component("store")].clone();
-        let learner = learner.seats.into_iter().find(|(_, seat)| seat.learning).expect("one learns").0;
-        // It never gets as far as to have one.
-        rig.world.trouble(&learner, |trouble| trouble.disk_full = true);
-        rig.cluster = with_masters(3);
-        apply(&rig, &mut watch, &mut seen).await;
-        assert!(watch.changes.contains(&format!("expel {learner}")), "{:?}", watch.changes);
+        let learner = harness.project.lock().state.members()[&component("store")].clone();
+        let learner = learner
+            .members
+            .into_iter()
+            .find(|(_, member)| member.is_learner)
+            .expect("one member is a learner")
+            .0;
+        // A full disk keeps the learner from being promoted.
+        harness.world.change_faults(&learner, |faults| faults.disk_full = true);
+        harness.cluster = with_masters(3);
+        apply(&harness, &mut tracker, &mut cursor).await;
+        assert!(tracker.changes.contains(&format!("remove {learner}")), "{:?}", tracker.changes);
     });
 }
 
-/// Goes on with a run until something is so, and leaves it there.
-async fn until<T>(run: impl Future<Output = T>, holds: impl Fn() -> bool) {
+/// Polls `run` until `condition` holds.
+async fn until<T>(run: impl Future<Output = T>, condition: impl Fn() -> bool) {
     let mut run = pin!(run);
     std::future::poll_fn(|cx: &mut Context<'_>| {
-        assert!(run.as_mut().poll(cx).is_pending(), "it ended before that");
-        if holds() { Poll::Ready(()) } else { Poll::Pending }
+        assert!(run.as_mut().poll(cx).is_pending(), "the run ended before the condition held");
+        if condition() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }
 
-/// A store lets nobody in while a member is lost, and of three none goes beside a lost one.
+/// The store adds no member while one is lost, and three members cannot lose a second one.
 #[test]
-fn a_change_of_members_that_the_store_refuses_makes_way_for_the_end_of_whoever_died() {
+fn removing_a_dead_member_preempts_a_pending_membership_change() {
     let all = ["masters-1", "masters-2", "masters-3"];
     for (count, what, those) in [
-        (5, MemberChange::Admit, &all[..]),
+        (5, MemberChange::Add, &all[..]),
         (5, MemberChange::Promote, &all),
-        (1, MemberChange::Expel, &all[1..]),
+        (1, MemberChange::Remove, &all[1..]),
     ] {
         for lost in those {
             on_sim(async {
-                let (mut rig, mut watch, mut seen) = founded(with_masters(3), Settings::default()).await;
-                rig.cluster = with_masters(count);
-                let pending = || rig.project.lock().state.members()[&component("store")].change.clone();
-                let (engine, _, canceller) = rig.engine();
-                let asked = || pending().is_some_and(|pending| pending.what == what);
-                until(engine.converge(rig.desired()), asked).await;
+                let (mut harness, mut tracker, mut cursor) =
+                    converged_cluster(with_masters(3), Settings::default()).await;
+                harness.cluster = with_masters(count);
+                let pending = || harness.project.lock().state.members()[&component("store")].change.clone();
+                let (engine, _, canceller) = harness.engine();
+                let is_pending = || pending().is_some_and(|pending| pending.kind == what);
+                until(engine.converge(harness.desired()), is_pending).await;
                 drop((engine, canceller));
-                rig.sim.remove(&machine(lost)).await.expect("lost");
-                apply(&rig, &mut watch, &mut seen).await;
-                assert!(watch.changes.contains(&format!("expel {lost}")), "{:?}", watch.changes);
+                harness.sim.remove(&machine(lost)).await.expect("lost");
+                apply(&harness, &mut tracker, &mut cursor).await;
+                assert!(tracker.changes.contains(&format!("remove {lost}")), "{:?}", tracker.changes);
             });
         }
     }
 }
 
 #[test]
-fn where_the_only_master_that_is_to_stay_is_lost_after_the_others_have_left_a_run_ends_and_says_so() {
+fn losing_the_remaining_master_during_a_scale_down_ends_the_run_with_a_failure() {
     on_sim(async {
-        let (mut rig, _, _) = founded(with_masters(3), Settings::default()).await;
-        rig.cluster = with_masters(1);
-        let changes = || rig.project.lock().state.members()[&component("store")].change.is_some();
-        let (engine, _, canceller) = rig.engine();
-        until(engine.converge(rig.desired()), changes).await;
+        let (mut harness, _, _) = converged_cluster(with_masters(3), Settings::default()).await;
+        harness.cluster = with_masters(1);
+        let changes = || harness.project.lock().state.members()[&component("store")].change.is_some();
+        let (engine, _, canceller) = harness.engine();
+        until(engine.converge(harness.desired()), changes).await;
         drop((engine, canceller));
-        rig.sim.remove(&machine("masters-1")).await.expect("lost");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        harness.sim.remove(&machine("masters-1")).await.expect("lost");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert!(!outcome.plan.debt.is_empty());
+        assert!(!outcome.plan.failures.is_empty());
     });
 }
 
 #[test]
-fn a_master_that_falls_silent_in_its_turn_comes_back_as_it_was_and_is_changed_in_the_next() {
+fn master_unreachable_during_its_turn_is_changed_only_by_the_next_run() {
     on_sim(async {
         let latency = Latencies { deliver: Range::exactly(2_000), ..Latencies::default() };
         let settings = Settings { latency, ..Settings::default() };
-        let (mut rig, _, seen) = founded(with_masters(3), settings).await;
-        rig.cluster = with_masters(3).set("store", "quota", json!(11));
-        let silent = name("masters-2");
-        let of_it = |what: fn(&Happened) -> bool| {
-            let happenings = rig.world.happenings();
-            happenings[seen..].iter().any(|happening| happening.node == silent && what(&happening.what))
+        let (mut harness, _, cursor) = converged_cluster(with_masters(3), settings).await;
+        harness.cluster = with_masters(3).set("store", "quota", json!(11));
+        let unreachable = name("masters-2");
+        let has_event = |what: fn(&SimEventKind) -> bool| {
+            let events = harness.world.events();
+            events[cursor..].iter().any(|event| event.node == unreachable && what(&event.kind))
         };
-        let restarted =
-            || of_it(|what| matches!(what, Happened::Restarting(of, ..) if of.as_str() == "store"));
+        let restarted = || {
+            has_event(
+                |what| matches!(what, SimEventKind::Restarting(restarted_component, ..) if restarted_component.as_str() == "store"),
+            )
+        };
         {
-            let (engine, _, _canceller) = rig.engine();
-            let mut run = pin!(engine.converge(rig.desired()));
-            until(run.as_mut(), || of_it(|what| matches!(what, Happened::Published(..)))).await;
-            rig.world.trouble(&silent, |trouble| (trouble.unreachable, trouble.cut_off) = (true, true));
+            let (engine, _, _canceller) = harness.engine();
+            let mut run = pin!(engine.converge(harness.desired()));
+            until(run.as_mut(), || has_event(|what| matches!(what, SimEventKind::Published(..)))).await;
+            harness
+                .world
+                .change_faults(&unreachable, |faults| (faults.unreachable, faults.cut_off) = (true, true));
             let outcome = run.await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         }
-        // Another one is lost before it is back: without it there would be no majority.
-        rig.world.lose(&name("masters-3"));
-        rig.world.trouble(&silent, |trouble| *trouble = Trouble::default());
+        // Another master is lost before this one returns, so a restart now would break quorum.
+        harness.world.lose(&name("masters-3"));
+        harness.world.change_faults(&unreachable, |faults| *faults = NodeFaults::default());
         tokio::time::sleep(std::time::Duration::from_mins(10)).await;
-        assert!(!restarted(), "it made its change when nobody had looked after the others");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        assert!(!restarted(), "the master applied its change without a new quorum check");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert!(restarted());
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
 #[test]
-fn a_master_that_went_back_from_a_change_keeps_nobody_out() {
+fn rolled_back_master_does_not_block_new_members() {
     on_sim(async {
-        let (mut rig, mut watch, mut seen) = founded(with_masters(3), Settings::default()).await;
-        rig.world.trouble(&name("masters-3"), |trouble| trouble.disk_full = true);
-        rig.cluster = with_masters(5);
-        let run = tokio::time::timeout(std::time::Duration::from_hours(1), rig.apply()).await;
+        let (mut harness, mut tracker, mut cursor) =
+            converged_cluster(with_masters(3), Settings::default()).await;
+        harness.world.change_faults(&name("masters-3"), |faults| faults.disk_full = true);
+        harness.cluster = with_masters(5);
+        let run = tokio::time::timeout(std::time::Duration::from_hours(1), harness.apply()).await;
         let (outcome, _) = run.expect("it ends").expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        let debts = &outcome.plan.debt;
-        assert!(debts.iter().any(|debt| debt.subject.to_string() == "change of masters-3"), "{debts:#?}");
-        look(&rig, &mut watch, &mut seen);
-        assert_eq!(watch.voters.len(), 5, "{:?}", watch.changes);
+        let failures = &outcome.plan.failures;
+        assert!(
+            failures.iter().any(|failure| failure.subject.to_string() == "change of masters-3"),
+            "{failures:#?}"
+        );
+        process_new_events(&harness, &mut tracker, &mut cursor);
+        assert_eq!(tracker.voters.len(), 5, "{:?}", tracker.changes);
     });
 }
 
 #[test]
-fn where_the_majority_is_gone_nobody_is_expelled_and_nothing_is_made() {
+fn without_a_majority_no_master_is_removed_or_created() {
     on_sim(async {
-        let (rig, mut watch, mut seen) = founded(small(2), Settings::default()).await;
+        let (harness, mut tracker, mut cursor) = converged_cluster(small(2), Settings::default()).await;
         for lost in ["masters-2", "masters-3"] {
-            rig.sim.remove(&machine(lost)).await.expect("lost");
+            harness.sim.remove(&machine(lost)).await.expect("lost");
         }
-        let before = rig.project.lock();
-        let (outcome, heard) = rig.apply().await.expect("rendered");
-        assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert!(outcome.plan.debt.iter().any(|debt| debt.area == Area::Safety), "{:#?}", outcome.plan.debt);
-        assert!(!heard.started().iter().any(|id| id.contains("machine/masters")), "{:?}", heard.started());
-        look(&rig, &mut watch, &mut seen);
-        assert_eq!((rig.project.lock().state.members(), watch.changes), (before.state.members(), Vec::new()));
-    });
-}
-
-#[test]
-fn where_one_is_lost_and_another_silent_a_run_ends_and_the_next_replaces_the_lost_one() {
-    on_sim(async {
-        let (rig, mut watch, mut seen) = founded(with_masters(3), Settings::default()).await;
-        rig.world.hang(&name("masters-2"));
-        rig.sim.remove(&machine("masters-3")).await.expect("lost");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let before = harness.project.lock();
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert!(
-            outcome.plan.debt.iter().any(|debt| debt.subject.to_string() == "masters-2"),
+            outcome.plan.failures.iter().any(|failure| failure.area == FailureArea::Safety),
             "{:#?}",
-            outcome.plan.debt
+            outcome.plan.failures
         );
-        rig.world.thaw(&name("masters-2"));
-        apply(&rig, &mut watch, &mut seen).await;
+        assert!(
+            !recorder.started().iter().any(|id| id.contains("machine/masters")),
+            "{:?}",
+            recorder.started()
+        );
+        process_new_events(&harness, &mut tracker, &mut cursor);
+        assert_eq!(
+            (harness.project.lock().state.members(), tracker.changes),
+            (before.state.members(), Vec::new())
+        );
     });
 }
 
 #[test]
-fn where_a_member_is_silent_nobody_is_let_in_and_the_run_ends_and_says_so() {
+fn lost_master_is_replaced_only_after_an_unreachable_one_returns() {
     on_sim(async {
-        let (mut rig, mut watch, mut seen) = founded(with_masters(3), Settings::default()).await;
-        rig.world.hang(&name("masters-2"));
-        rig.cluster = with_masters(5);
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (harness, mut tracker, mut cursor) =
+            converged_cluster(with_masters(3), Settings::default()).await;
+        harness.world.hang(&name("masters-2"));
+        harness.sim.remove(&machine("masters-3")).await.expect("lost");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        let debtors: Vec<String> = outcome.plan.debt.iter().map(|debt| debt.subject.to_string()).collect();
-        assert_eq!(debtors, ["masters-2"], "{:#?}", outcome.plan.debt);
-        look(&rig, &mut watch, &mut seen);
-        assert_eq!(watch.changes, Vec::<String>::new());
-        rig.world.thaw(&name("masters-2"));
-        apply(&rig, &mut watch, &mut seen).await;
+        assert!(
+            outcome.plan.failures.iter().any(|failure| failure.subject.to_string() == "masters-2"),
+            "{:#?}",
+            outcome.plan.failures
+        );
+        harness.world.thaw(&name("masters-2"));
+        apply(&harness, &mut tracker, &mut cursor).await;
     });
 }
 
-/// Polls `run` until it ends, or so often; then it is dropped where it stands.
-async fn dies<T>(run: impl Future<Output = T>, polls: usize) -> bool {
+#[test]
+fn unreachable_member_blocks_additions_and_is_reported() {
+    on_sim(async {
+        let (mut harness, mut tracker, mut cursor) =
+            converged_cluster(with_masters(3), Settings::default()).await;
+        harness.world.hang(&name("masters-2"));
+        harness.cluster = with_masters(5);
+        let (outcome, _) = harness.apply().await.expect("rendered");
+        assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
+        let failed: Vec<String> =
+            outcome.plan.failures.iter().map(|failure| failure.subject.to_string()).collect();
+        assert_eq!(failed, ["masters-2"], "{:#?}", outcome.plan.failures);
+        process_new_events(&harness, &mut tracker, &mut cursor);
+        assert_eq!(tracker.changes, Vec::<String>::new());
+        harness.world.thaw(&name("masters-2"));
+        apply(&harness, &mut tracker, &mut cursor).await;
+    });
+}
+
+/// Polls `run` at most `polls` times, then drops it. Returns whether it was dropped unfinished.
+async fn kill_after_polls<T>(run: impl Future<Output = T>, polls: usize) -> bool {
     let (mut run, count) = (pin!(run), Cell::new(0));
     std::future::poll_fn(|cx: &mut Context<'_>| {
         count.set(count.get() + 1);
@@ -419,24 +472,25 @@ async fn dies<T>(run: impl Future<Output = T>, polls: usize) -> bool {
 }
 
 #[test]
-fn an_installer_that_dies_while_members_change_is_followed_by_one_that_goes_on() {
+fn killed_membership_change_is_finished_by_the_next_run() {
     let mut points = 0;
     for poll in (1..).step_by(23) {
         let died = Cell::new(false);
         on_sim(async {
-            let (mut rig, mut watch, mut seen) = founded(with_masters(1), Settings::default()).await;
-            rig.cluster = with_masters(3);
-            let (engine, _, canceller) = rig.engine();
-            died.set(dies(engine.converge(rig.desired()), poll).await);
+            let (mut harness, mut tracker, mut cursor) =
+                converged_cluster(with_masters(1), Settings::default()).await;
+            harness.cluster = with_masters(3);
+            let (engine, _, canceller) = harness.engine();
+            died.set(kill_after_polls(engine.converge(harness.desired()), poll).await);
             drop((engine, canceller));
-            apply(&rig, &mut watch, &mut seen).await;
-            rig.sim.remove(&machine("masters-1")).await.expect("lost");
-            let (engine, _, canceller) = rig.engine();
-            died.set(dies(engine.converge(rig.desired()), poll).await | died.get());
+            apply(&harness, &mut tracker, &mut cursor).await;
+            harness.sim.remove(&machine("masters-1")).await.expect("lost");
+            let (engine, _, canceller) = harness.engine();
+            died.set(kill_after_polls(engine.converge(harness.desired()), poll).await | died.get());
             drop((engine, canceller));
-            rig.cluster = with_masters(1);
-            rig.cluster.blueprint.groups.get_mut("masters").expect("a group").count = 3;
-            apply(&rig, &mut watch, &mut seen).await;
+            harness.cluster = with_masters(1);
+            harness.cluster.blueprint.groups.get_mut("masters").expect("a group").count = 3;
+            apply(&harness, &mut tracker, &mut cursor).await;
         });
         if !died.get() {
             break;
@@ -456,34 +510,36 @@ fn renamed(to: &str, count: u32) -> Cluster {
 }
 
 #[test]
-fn masters_of_other_names_take_the_place_of_all_in_one_apply_and_one_by_one() {
+fn renaming_the_master_group_replaces_members_one_by_one_in_one_apply() {
     for (before, after) in [(3, 3), (1, 1), (1, 3), (3, 1)] {
         on_sim(async {
-            let (mut rig, mut watch, mut seen) = founded(with_masters(before), Settings::default()).await;
-            rig.cluster = renamed("heads", after);
-            apply(&rig, &mut watch, &mut seen).await;
-            let (come, gone) = watch.changes.split_at(2 * after as usize);
+            let (mut harness, mut tracker, mut cursor) =
+                converged_cluster(with_masters(before), Settings::default()).await;
+            harness.cluster = renamed("heads", after);
+            apply(&harness, &mut tracker, &mut cursor).await;
+            let (come, gone) = tracker.changes.split_at(2 * after as usize);
             assert!(come.iter().all(|change| change.contains(" heads-")), "{come:?}");
             assert_eq!(gone.len(), before as usize, "{gone:?}");
-            assert!(gone.iter().all(|change| change.starts_with("expel masters-")), "{gone:?}");
-            let (_, heard) = rig.apply().await.expect("rendered");
-            assert_eq!(heard.started(), Vec::<String>::new(), "{before} to {after}");
+            assert!(gone.iter().all(|change| change.starts_with("remove masters-")), "{gone:?}");
+            let (_, recorder) = harness.apply().await.expect("rendered");
+            assert_eq!(recorder.started(), Vec::<String>::new(), "{before} to {after}");
         });
     }
 }
 
 #[test]
-fn an_installer_that_dies_while_masters_get_other_names_is_followed_by_one_that_goes_on() {
+fn killed_master_group_rename_is_finished_by_the_next_run() {
     let mut points = 0;
     for poll in (1..).step_by(111) {
         let died = Cell::new(false);
         on_sim(async {
-            let (mut rig, mut watch, mut seen) = founded(with_masters(3), Settings::default()).await;
-            rig.cluster = renamed("heads", 3);
-            let (engine, _, canceller) = rig.engine();
-            died.set(dies(engine.converge(rig.desired()), poll).await);
+            let (mut harness, mut tracker, mut cursor) =
+                converged_cluster(with_masters(3), Settings::default()).await;
+            harness.cluster = renamed("heads", 3);
+            let (engine, _, canceller) = harness.engine();
+            died.set(kill_after_polls(engine.converge(harness.desired()), poll).await);
             drop((engine, canceller));
-            apply(&rig, &mut watch, &mut seen).await;
+            apply(&harness, &mut tracker, &mut cursor).await;
         });
         if !died.get() {
             break;
@@ -497,30 +553,30 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn in_any_world_members_change_one_at_a_time_and_a_majority_is_kept(
+    fn members_change_one_at_a_time_and_keep_quorum_under_random_faults(
         seed in any::<u64>(),
         counts in proptest::collection::vec(prop_oneof![Just(1_u32), Just(3), Just(5)], 1..4),
-        deaths in proptest::collection::vec((1..150_usize, 0..5_usize), 0..3),
+        kills in proptest::collection::vec((1..150_usize, 0..5_usize), 0..3),
         (before, after) in (0.0..0.2_f64, 0.0..0.2_f64),
     ) {
         on_sim(async {
             let faults = Faults { before, after, ..Faults::default() };
             let settings = Settings { seed, faults, ..Settings::default() };
-            let (mut rig, mut watch, mut seen) = founded(with_masters(3), settings).await;
+            let (mut harness, mut tracker, mut cursor) = converged_cluster(with_masters(3), settings).await;
             for count in counts {
-                rig.cluster = with_masters(count);
-                apply(&rig, &mut watch, &mut seen).await;
-                for (poll, victim) in &deaths {
-                    let (engine, _, canceller) = rig.engine();
-                    dies(engine.converge(rig.desired()), *poll).await;
+                harness.cluster = with_masters(count);
+                apply(&harness, &mut tracker, &mut cursor).await;
+                for (poll, victim) in &kills {
+                    let (engine, _, canceller) = harness.engine();
+                    kill_after_polls(engine.converge(harness.desired()), *poll).await;
                     drop((engine, canceller));
                     let masters = with_masters(count).desired();
                     let masters: Vec<_> = masters.nodes.keys().filter(|n| n.as_str().starts_with("masters")).collect();
                     if count > 1 {
-                        // A place may lose the answer, and the machine with it.
-                        drop(rig.sim.remove(&machine(masters[victim % masters.len()].as_str())).await);
+                        // The call may report a failure even though the machine was deleted.
+                        drop(harness.sim.remove(&machine(masters[victim % masters.len()].as_str())).await);
                     }
-                    apply(&rig, &mut watch, &mut seen).await;
+                    apply(&harness, &mut tracker, &mut cursor).await;
                 }
             }
         });
@@ -528,45 +584,46 @@ proptest! {
 }
 
 #[test]
-fn a_master_that_is_lost_while_a_cluster_is_made_keeps_no_other_from_becoming_a_member() {
+fn master_lost_during_install_does_not_block_the_other_members() {
     let cluster = || {
-        let cluster = Cluster::new(castrum_tests::stack::reading()).group("masters", Role::Master, 3);
+        let cluster =
+            Cluster::new(castrum_tests::stack::stack_with_certificates()).group("masters", Role::Master, 3);
         cluster.group("agents", Role::Agent, 1)
     };
     for (seed, after) in [5, 12].into_iter().flat_map(|seed| (16..32).map(move |after| (seed, after))) {
         on_sim(async move {
-            let rig = Rig::new(cluster(), Settings { seed, ..Settings::default() });
-            let clock = rig.world.clock();
+            let harness = Harness::new(cluster(), Settings { seed, ..Settings::default() });
+            let clock = harness.world.clock();
             let loses = async {
                 clock.sleep_until(clock.now().plus(9_000)).await;
-                rig.world.lose(&name("masters-3"));
+                harness.world.lose(&name("masters-3"));
             };
-            tokio::join!(rig.apply_stopped_after(after * 1_000), loses);
-            let (outcome, _) = rig.apply().await.expect("rendered");
-            let end = (outcome.progress, &outcome.plan.debt);
+            tokio::join!(harness.apply_stopped_after(after * 1_000), loses);
+            let (outcome, _) = harness.apply().await.expect("rendered");
+            let end = (outcome.progress, &outcome.plan.failures);
             assert_eq!(end, (Some(Progress::Converged), &Vec::new()), "{seed}: after {after} s");
-            assert_whole(&rig);
+            assert_converged(&harness);
         });
     }
 }
 
 #[test]
-fn nobody_is_said_to_be_asked_in_vain_who_is_about_to_be_asked() {
+fn member_operation_does_not_time_out_before_it_is_sent() {
     on_sim(async {
         let quick =
-            |cluster: Cluster| cluster.limits(|it| (it.settle_seconds, it.silence_seconds) = (15, 30));
-        let (mut rig, _, seen) = founded(quick(with_masters(3)), Settings::default()).await;
-        rig.cluster = quick(with_masters(3).set("store", "quota", json!(11)));
+            |cluster: Cluster| cluster.limits(|it| (it.ready_seconds, it.heartbeat_seconds) = (15, 30));
+        let (mut harness, _, cursor) = converged_cluster(quick(with_masters(3)), Settings::default()).await;
+        harness.cluster = quick(with_masters(3).set("store", "quota", json!(11)));
         let lost = name("masters-3");
-        let given = |it: &Happening| it.node == lost && matches!(it.what, Happened::Published(..));
-        let (engine, heard, _canceller) = rig.engine();
-        let mut run = pin!(engine.converge(rig.desired()));
-        until(run.as_mut(), || rig.world.happenings()[seen..].iter().any(given)).await;
-        rig.world.lose(&lost);
+        let given = |it: &SimEvent| it.node == lost && matches!(it.kind, SimEventKind::Published(..));
+        let (engine, recorder, _canceller) = harness.engine();
+        let mut run = pin!(engine.converge(harness.desired()));
+        until(run.as_mut(), || harness.world.events()[cursor..].iter().any(given)).await;
+        harness.world.lose(&lost);
         let outcome = run.await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        let told = heard.all();
-        let in_vain = |what: &What| matches!(what, What::SetAside { debt } if debt.reason.to_string().contains("in vain"));
-        assert!(!told.iter().any(|event| in_vain(&event.what)), "{told:#?}");
+        let events = recorder.all();
+        let is_timeout = |what: &EventKind| matches!(what, EventKind::MarkedFailed { failure } if failure.reason.to_string().contains("timed out waiting for"));
+        assert!(!events.iter().any(|event| is_timeout(&event.kind)), "{events:#?}");
     });
 }

@@ -1,145 +1,170 @@
-//! What machines lack: who is set aside for it, and whom that holds up.
+//! Preflight failures: which node is marked as failed, and which nodes that blocks.
 
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::{Digest, Role, Timestamp};
-use castrum_model::preflight::{Lack, Report, Subject};
+use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightReport};
 use castrum_model::status::Phase;
-use castrum_planner::plan::{Action, Area, Gate, Progress};
+use castrum_planner::plan::{Action, Condition, FailureArea, Progress};
 use castrum_tests::cluster::small;
-use castrum_tests::fixture::{Sketch, name};
+use castrum_tests::fixture::{PlanFixture, name};
 
 #[test]
-fn a_machine_that_lacks_something_is_set_aside_after_some_looks_and_holds_up_nobody_else() {
-    let mut sketch = Sketch::whole(&small(2));
-    sketch.phase("agents-1", "runtime", Phase::Waiting);
-    sketch.observed.listening_since = None;
-    let asked = sketch.desired.preflight[&Role::Agent].of.clone();
-    let lack = Lack {
-        subject: Subject::Ports,
+fn node_fails_after_three_failed_preflight_attempts() {
+    let mut fixture = PlanFixture::converged(&small(2));
+    fixture.set_phase("agents-1", "runtime", Phase::Waiting);
+    fixture.observed.listening_since = None;
+    let requirements = fixture.desired.preflight[&Role::Agent].digest.clone();
+    let problem = PreflightFailure {
+        category: PreflightCategory::Ports,
         severity: Severity::Error,
-        said: "port 1/tcp is held by `nc` (pid 7)".to_owned(),
-        remedy: "stop that program".to_owned(),
+        message: "port 1/tcp is in use by `nc` (pid 7)".to_owned(),
+        hint: "stop that process".to_owned(),
         peer: None,
     };
-    let report = |of: &Digest, attempt, holds| Report {
-        of: of.clone(),
+    let report = |digest: &Digest, attempt, blocking| PreflightReport {
+        requirements_digest: digest.clone(),
         at: Timestamp(0),
         attempt,
-        lacks: vec![lack.clone()],
-        holds,
+        failures: vec![problem.clone()],
+        blocks_install: blocking,
     };
-    let mut judged = |report: Report| {
-        sketch.says("agents-1", |status| status.preflight = Some(report));
-        let plan = sketch.plan();
-        let debt = plan.debt.iter().find(|debt| debt.subject.to_string() == "agents-1").cloned();
-        let waits = plan.blocked.iter().any(|b| b.gate == Gate::Preflight && b.by_debt == debt.is_some());
-        (debt, waits, plan.progress())
+    let mut plan_with = |report: PreflightReport| {
+        fixture.edit_status("agents-1", |status| status.preflight = Some(report));
+        let plan = fixture.plan();
+        let failure = plan.failures.iter().find(|failure| failure.subject.to_string() == "agents-1").cloned();
+        let waits = plan
+            .blocked
+            .iter()
+            .any(|b| b.condition == Condition::Preflight && b.stalled == failure.is_some());
+        (failure, waits, plan.progress())
     };
-    let (debt, waits, progress) = judged(report(&asked, 2, true));
-    assert_eq!((debt, waits, progress), (None, true, Progress::Pending));
-    let (debt, waits, progress) = judged(report(&asked, 3, true));
-    let debt = debt.expect("debt");
-    assert_eq!((debt.area, waits, progress), (Area::Preflight, true, Progress::Partial));
-    let reason = "preflight: ports: port 1/tcp is held by `nc` (pid 7): stop that program";
-    assert_eq!(debt.reason.to_string(), reason);
-    // What it found for other demands, or while it carries something, says nothing of now.
-    assert!(matches!(judged(report(&Digest::of(b"other"), 9, true)), (None, false, Progress::Pending)));
-    assert!(matches!(judged(report(&asked, 9, false)), (None, false, Progress::Pending)));
+    let (failure, waits, progress) = plan_with(report(&requirements, 2, true));
+    assert_eq!((failure, waits, progress), (None, true, Progress::Pending));
+    let (failure, waits, progress) = plan_with(report(&requirements, 3, true));
+    let failure = failure.expect("a failure");
+    assert_eq!((failure.area, waits, progress), (FailureArea::Preflight, true, Progress::Partial));
+    let reason = "preflight: ports: port 1/tcp is in use by `nc` (pid 7): stop that process";
+    assert_eq!(failure.reason.to_string(), reason);
+    // A report for other requirements, or from a node that already runs components, is ignored.
+    assert!(matches!(plan_with(report(&Digest::of(b"other"), 9, true)), (None, false, Progress::Pending)));
+    assert!(matches!(plan_with(report(&requirements, 9, false)), (None, false, Progress::Pending)));
 }
 
 #[test]
-fn what_was_lacking_before_a_run_began_is_looked_at_again_first() {
-    let mut sketch = Sketch::whole(&small(2));
-    complaining(&mut sketch, &[("agents-1", &["agents-2"])]);
-    let report_at = |sketch: &mut Sketch, at| {
-        sketch.says("agents-1", |status| {
+fn preflight_failure_from_before_the_run_is_rechecked_first() {
+    let mut fixture = PlanFixture::converged(&small(2));
+    report_unreachable_peers(&mut fixture, &[("agents-1", &["agents-2"])]);
+    let report_at = |fixture: &mut PlanFixture, at| {
+        fixture.edit_status("agents-1", |status| {
             status.preflight.as_mut().expect("a report").at = Timestamp(at);
             status.at = Timestamp(60_000);
         });
-        sketch.observed.nodes.get_mut(&name("agents-1")).expect("known").heard.as_mut().expect("heard").at =
-            sketch.now;
+        fixture
+            .observed
+            .nodes
+            .get_mut(&name("agents-1"))
+            .expect("known")
+            .heartbeat
+            .as_mut()
+            .expect("a heartbeat")
+            .at = fixture.now;
     };
-    sketch.observed.listening_since = Some(sketch.now);
-    report_at(&mut sketch, 55_000);
-    assert_eq!(set_aside(&sketch), Vec::<String>::new());
-    assert_eq!(sketch.plan().wake_at, Some(sketch.now.plus(20_000)));
-    report_at(&mut sketch, 60_000);
-    assert_eq!(set_aside(&sketch), ["agents-1"]);
-    // One that does not look again is judged all the same.
-    report_at(&mut sketch, 55_000);
-    sketch.observed.listening_since = Some(Timestamp(sketch.now.0 - 20_000));
-    assert_eq!(set_aside(&sketch), ["agents-1"]);
+    fixture.observed.listening_since = Some(fixture.now);
+    report_at(&mut fixture, 55_000);
+    assert_eq!(failed_nodes(&fixture), Vec::<String>::new());
+    assert_eq!(fixture.plan().wake_at, Some(fixture.now.plus(20_000)));
+    report_at(&mut fixture, 60_000);
+    assert_eq!(failed_nodes(&fixture), ["agents-1"]);
+    // A node that does not repeat its preflight still fails.
+    report_at(&mut fixture, 55_000);
+    fixture.observed.listening_since = Some(Timestamp(fixture.now.0 - 20_000));
+    assert_eq!(failed_nodes(&fixture), ["agents-1"]);
 }
 
-/// What nodes of the sketch that carry nothing yet found of each other.
-fn complaining(sketch: &mut Sketch, complaints: &[(&str, &[&str])]) {
-    sketch.observed.listening_since = None;
+/// Makes each node report that it cannot reach the listed peers.
+fn report_unreachable_peers(fixture: &mut PlanFixture, complaints: &[(&str, &[&str])]) {
+    fixture.observed.listening_since = None;
     for (node, peers) in complaints {
-        let role = sketch.desired.nodes[&name(node)].role;
-        let of = sketch.desired.preflight[&role].of.clone();
-        let lack = |peer: &&str| Lack {
-            subject: Subject::Reach,
+        let role = fixture.desired.nodes[&name(node)].role;
+        let digest = fixture.desired.preflight[&role].digest.clone();
+        let problem = |peer: &&str| PreflightFailure {
+            category: PreflightCategory::Reach,
             severity: Severity::Error,
-            said: format!("{peer} cannot be reached"),
-            remedy: "let packets pass".to_owned(),
+            message: format!("{peer} cannot be reached"),
+            hint: "allow the traffic".to_owned(),
             peer: Some(name(peer)),
         };
-        let lacks = peers.iter().map(lack).collect();
-        let report = Report { of, at: Timestamp(0), attempt: 3, lacks, holds: true };
-        sketch.says(node, |status| status.preflight = Some(report));
+        let problems = peers.iter().map(problem).collect();
+        let report = PreflightReport {
+            requirements_digest: digest,
+            at: Timestamp(0),
+            attempt: 3,
+            failures: problems,
+            blocks_install: true,
+        };
+        fixture.edit_status(node, |status| status.preflight = Some(report));
     }
 }
 
-fn set_aside(sketch: &Sketch) -> Vec<String> {
-    sketch.plan().debt.into_iter().map(|debt| debt.subject.to_string()).collect()
+fn failed_nodes(fixture: &PlanFixture) -> Vec<String> {
+    fixture.plan().failures.into_iter().map(|failure| failure.subject.to_string()).collect()
 }
 
 #[test]
-fn of_nodes_that_do_not_reach_each_other_the_one_is_set_aside_of_whom_most_complain() {
-    let mut sketch = Sketch::whole(&small(3));
+fn node_that_most_peers_cannot_reach_is_marked_as_failed() {
+    let mut fixture = PlanFixture::converged(&small(3));
     let all = ["masters-1", "masters-3", "agents-1"];
-    complaining(
-        &mut sketch,
+    report_unreachable_peers(
+        &mut fixture,
         &[("masters-2", &all), ("masters-1", &["masters-2"]), ("masters-3", &["masters-2"])],
     );
-    complaining(&mut sketch, &[("agents-1", &["masters-2"])]);
-    assert_eq!(set_aside(&sketch), ["masters-2"]);
-    // The others are excused what is between them and it.
-    let excused = |sketch: &Sketch, node: &str| {
-        let published = sketch.plan().steps.into_iter().find_map(|step| match step.action {
+    report_unreachable_peers(&mut fixture, &[("agents-1", &["masters-2"])]);
+    assert_eq!(failed_nodes(&fixture), ["masters-2"]);
+    // The other nodes may ignore their failure to reach that node.
+    let excused = |fixture: &PlanFixture, node: &str| {
+        let published = fixture.plan().steps.into_iter().find_map(|step| match step.action {
             Action::Publish { manifest, .. } if manifest.node.as_str() == node => Some(manifest),
             _ => None,
         });
-        published.map(|manifest| manifest.excused.iter().map(ToString::to_string).collect::<Vec<_>>())
+        published.map(|manifest| manifest.failed_peers.iter().map(ToString::to_string).collect::<Vec<_>>())
     };
-    assert_eq!(excused(&sketch, "agents-1"), Some(vec!["masters-2".to_owned()]));
-    // Once one of them goes on, its complaint sets nobody aside, and it stays excused.
-    sketch.says("agents-1", |status| status.preflight.as_mut().expect("a report").holds = false);
-    assert_eq!(excused(&sketch, "agents-1"), Some(vec!["masters-2".to_owned()]));
+    assert_eq!(excused(&fixture, "agents-1"), Some(vec!["masters-2".to_owned()]));
+    // Once a node proceeds, its report no longer fails any node, and its exemption remains.
+    fixture.edit_status("agents-1", |status| {
+        status.preflight.as_mut().expect("a report").blocks_install = false;
+    });
+    assert_eq!(excused(&fixture, "agents-1"), Some(vec!["masters-2".to_owned()]));
 }
 
 #[test]
-fn of_two_nodes_that_do_not_reach_each_other_an_agent_is_set_aside_rather_than_a_master() {
-    let mut sketch = Sketch::whole(&small(2));
-    complaining(&mut sketch, &[("masters-1", &["agents-1"]), ("agents-1", &["masters-1"])]);
-    assert_eq!(set_aside(&sketch), ["agents-1"]);
-    // One that goes on already is never the one.
-    sketch.says("agents-1", |status| status.preflight = None);
-    assert_eq!(set_aside(&sketch), ["masters-1"]);
-    complaining(&mut sketch, &[("masters-1", &[])]);
-    assert_eq!(set_aside(&sketch), Vec::<String>::new());
+fn agent_rather_than_master_fails_when_they_cannot_reach_each_other() {
+    let mut fixture = PlanFixture::converged(&small(2));
+    report_unreachable_peers(&mut fixture, &[("masters-1", &["agents-1"]), ("agents-1", &["masters-1"])]);
+    assert_eq!(failed_nodes(&fixture), ["agents-1"]);
+    // A node that has passed preflight is never the one that fails.
+    fixture.edit_status("agents-1", |status| status.preflight = None);
+    assert_eq!(failed_nodes(&fixture), ["masters-1"]);
+    report_unreachable_peers(&mut fixture, &[("masters-1", &[])]);
+    assert_eq!(failed_nodes(&fixture), Vec::<String>::new());
 }
 
 #[test]
-fn nobody_is_judged_by_those_alone_who_have_looked_first() {
-    let mut sketch = Sketch::whole(&small(3));
-    complaining(&mut sketch, &[("masters-1", &["masters-2", "masters-3"]), ("masters-2", &["masters-1"])]);
-    complaining(&mut sketch, &[("masters-3", &["masters-2", "agents-1"]), ("agents-1", &["masters-2"])]);
-    let looked = |sketch: &mut Sketch, attempt| {
-        sketch.says("agents-1", |status| status.preflight.as_mut().expect("a report").attempt = attempt);
+fn reachability_is_decided_only_after_all_nodes_finish_their_attempts() {
+    let mut fixture = PlanFixture::converged(&small(3));
+    report_unreachable_peers(
+        &mut fixture,
+        &[("masters-1", &["masters-2", "masters-3"]), ("masters-2", &["masters-1"])],
+    );
+    report_unreachable_peers(
+        &mut fixture,
+        &[("masters-3", &["masters-2", "agents-1"]), ("agents-1", &["masters-2"])],
+    );
+    let set_attempt = |fixture: &mut PlanFixture, attempt| {
+        fixture
+            .edit_status("agents-1", |status| status.preflight.as_mut().expect("a report").attempt = attempt);
     };
-    looked(&mut sketch, 2);
-    assert_eq!(set_aside(&sketch), Vec::<String>::new());
-    looked(&mut sketch, 3);
-    assert_eq!(set_aside(&sketch), ["masters-3", "masters-2"]);
+    set_attempt(&mut fixture, 2);
+    assert_eq!(failed_nodes(&fixture), Vec::<String>::new());
+    set_attempt(&mut fixture, 3);
+    assert_eq!(failed_nodes(&fixture), ["masters-3", "masters-2"]);
 }

@@ -1,4 +1,5 @@
-//! Restores of what has a membership: one node founds it from the backup, and everybody else leaves what there was and joins.
+//! Restoring a component with membership: one node bootstraps it from the backup, and all other nodes leave
+//! the old cluster and join the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,14 +10,14 @@ use castrum_planner::backup::{engine_version, lost_members};
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::{PendingRestore, StateChange};
 use castrum_planner::plan::Progress;
-use castrum_planner::safety::prove;
-use castrum_provider::{Power as _, PowerState, Provider as _};
-use castrum_provider_sim::{Component, Happened, Happening, Joining, Settings};
-use castrum_tests::assertions::{assert_whole, portrait_of_whole};
+use castrum_planner::safety::check_disruption;
+use castrum_provider::{PowerControl as _, PowerState, Provider as _};
+use castrum_provider_sim::{ComponentBehavior, JoinMode, Settings, SimEvent, SimEventKind};
+use castrum_tests::assertions::{assert_converged, converged_summary};
 use castrum_tests::cluster::{blob, small};
-use castrum_tests::fixture::{Sketch, machine, rounds};
-use castrum_tests::harness::{Rig, on_sim};
-use castrum_tests::interceptor::{Gate, Moment};
+use castrum_tests::fixture::{PlanFixture, machine, rounds};
+use castrum_tests::harness::{Harness, on_sim};
+use castrum_tests::interceptor::{Interceptor, KillPoint};
 use castrum_tests::state::StateFixture as _;
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
@@ -25,465 +26,503 @@ fn name(text: &str) -> ComponentName {
     text.parse().expect("a name")
 }
 
-fn restore(of: &str, id: &str) -> PendingRestore {
+fn restore(component_name: &str, id: &str) -> PendingRestore {
     PendingRestore {
         id: id.to_owned(),
-        backup: format!("{of}-1"),
-        snapshot: blob(&format!("backup of {of}")),
+        backup: format!("{component_name}-1"),
+        snapshot: blob(&format!("backup of {component_name}")),
     }
 }
 
-async fn whole(agents: u32) -> Rig {
-    let rig = Rig::new(small(agents), Settings::instant());
-    rig.world.record();
-    rig.apply().await.expect("rendered").0.progress.expect("ended");
-    rig
+async fn converged_cluster(agents: u32) -> Harness {
+    let harness = Harness::new(small(agents), Settings::instant());
+    harness.world.record();
+    harness.apply().await.expect("rendered").0.progress.expect("ended");
+    harness
 }
 
-fn begin(rig: &Rig, id: &str) {
-    rig.project.change(|lock| lock.state.begin_restore(&name("pool"), restore("pool", id), true));
+fn begin(harness: &Harness, id: &str) {
+    harness.project.change(|lock| lock.state.begin_restore(&name("pool"), restore("pool", id), true));
 }
 
-/// Who became a member of the pool since `from`, in order.
-fn joined(rig: &Rig, from: usize) -> Vec<(NodeName, Joining)> {
-    let happenings = rig.world.happenings().into_iter().skip(from);
-    let of_pool = |happening: Happening| match happening.what {
-        Happened::Joined(of, how) if of == name("pool") => Some((happening.node, how)),
+/// The nodes that joined the pool since event `from`, in order.
+fn joined(harness: &Harness, from: usize) -> Vec<(NodeName, JoinMode)> {
+    let events = harness.world.events().into_iter().skip(from);
+    let of_pool = |event: SimEvent| match event.kind {
+        SimEventKind::Joined(component_name, how) if component_name == name("pool") => {
+            Some((event.node, how))
+        }
         _ => None,
     };
-    happenings.filter_map(of_pool).collect()
+    events.filter_map(of_pool).collect()
 }
 
-/// That one founded it before everybody else joined, each once.
-fn assert_refounded(rig: &Rig, from: usize, nodes: usize) {
-    let joined = joined(rig, from);
-    assert!(joined[0].1 == Joining::Founded && joined[0].0.as_str().starts_with("masters-"), "{joined:?}");
-    assert!(joined[1..].iter().all(|(_, how)| *how == Joining::Joined), "{joined:?}");
-    let each: BTreeMap<&NodeName, Joining> = joined.iter().map(|(node, how)| (node, *how)).collect();
+/// Asserts that one master bootstrapped the pool and that every other node then joined once.
+fn assert_rebootstrapped(harness: &Harness, from: usize, nodes: usize) {
+    let joined = joined(harness, from);
+    assert!(
+        joined[0].1 == JoinMode::Bootstrapped && joined[0].0.as_str().starts_with("masters-"),
+        "{joined:?}"
+    );
+    assert!(joined[1..].iter().all(|(_, how)| *how == JoinMode::Joined), "{joined:?}");
+    let each: BTreeMap<&NodeName, JoinMode> = joined.iter().map(|(node, how)| (node, *how)).collect();
     assert_eq!((joined.len(), each.len()), (nodes, nodes), "{joined:?}");
-    let lock = rig.project.lock();
-    assert!(lock.state.restores().is_empty(), "the pin is gone");
+    let lock = harness.project.lock();
+    assert!(lock.state.restores().is_empty(), "the restore is cleared from the lock file");
     assert_eq!(lock.state.bootstrap_nodes()[&name("pool")], joined[0].0);
 }
 
 #[test]
-fn nobody_leaves_what_there_is_before_its_successor_was_laid_down() {
-    let mut sketch = Sketch::whole(&small(2));
+fn nodes_leave_the_old_cluster_only_after_the_backup_is_restored() {
+    let mut fixture = PlanFixture::converged(&small(2));
     let mut cluster = small(2);
-    cluster.lock.state.copy_membership(&sketch.desired.state);
+    cluster.lock.state.copy_membership(&fixture.desired.state);
     cluster.lock.state.begin_restore(&name("pool"), restore("pool", "one"), true);
-    sketch.desired = cluster.desired();
-    assert_eq!(sketch.steps(), ["fill masters-1"], "nothing is left for what is not there");
-    assert_eq!(sketch.waits("restore of pool"), "its snapshot to be in the depot of a master");
-    let foreseen = forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
-    let rounds = rounds(&foreseen);
+    fixture.desired = cluster.desired();
+    assert_eq!(fixture.steps(), ["upload to masters-1"], "the snapshot is uploaded first");
+    assert_eq!(fixture.waits_for("restore of pool"), "its snapshot to be uploaded to a master");
+    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let rounds = rounds(&preview);
     assert_eq!(
         rounds[1..3],
-        [vec!["found pool".to_owned()], vec!["publish masters-1".to_owned()]],
+        [vec!["bootstrap pool".to_owned()], vec!["publish masters-1".to_owned()]],
         "{rounds:#?}"
     );
     let publish = |node: &str| format!("publish {node}");
     let others = ["agents-1", "agents-2", "edges-1", "masters-2", "masters-3"];
-    assert_eq!(rounds[3], others.map(publish), "nobody stays behind: {rounds:#?}");
+    assert_eq!(rounds[3], others.map(publish), "all other nodes follow: {rounds:#?}");
     assert_eq!(rounds[4], ["end restore of pool"], "{rounds:#?}");
-    assert_eq!(foreseen.progress, Progress::Converged);
-    let proof = prove(&sketch.desired, &sketch.observed, &foreseen, &[], sketch.now);
-    assert!(proof.holds(), "{:#?}", proof.breaches);
-    let said =
-        |notice: &castrum_planner::safety::Notice| notice.text.contains("pool is founded from a backup");
-    assert!(proof.notices.iter().any(said), "{:#?}", proof.notices);
+    assert_eq!(preview.progress, Progress::Converged);
+    let report = check_disruption(&fixture.desired, &fixture.observed, &preview, &[], fixture.now);
+    assert!(report.is_safe(), "{:#?}", report.violations);
+    let is_restore_warning = |warning: &castrum_planner::safety::DisruptionWarning| {
+        warning.text.contains("pool is bootstrapped again from a backup")
+    };
+    assert!(report.warnings.iter().any(is_restore_warning), "{:#?}", report.warnings);
 }
 
 #[test]
-fn nobody_begins_with_it_before_there_is_something_to_found_it_from() {
-    let mut sketch = Sketch::whole(&small(1));
+fn component_is_not_enabled_before_its_snapshot_is_uploaded() {
+    let mut fixture = PlanFixture::converged(&small(1));
     let mut cluster = small(1);
     cluster.lock.state.begin_restore(&name("pool"), restore("pool", "one"), true);
-    cluster.lock.state.set_members(sketch.desired.state.members());
-    sketch.desired = cluster.desired();
+    cluster.lock.state.set_members(fixture.desired.state.members());
+    fixture.desired = cluster.desired();
     for component in ["pool", "net", "edge"] {
-        sketch.close_everywhere(component);
+        fixture.disable_everywhere(component);
     }
-    let steps = sketch.steps();
-    assert!(!steps.iter().any(|step| step.starts_with("found")), "{steps:?}");
-    let begins = |node: &str| sketch.opens(node).contains(&"pool".to_owned());
-    assert!(!MASTERS.into_iter().chain(["agents-1"]).any(begins), "nobody is told of it");
-    assert_eq!(sketch.waits("pool on masters-1"), "pool to be restored from its backup");
-    assert_eq!(sketch.waits("net on masters-1"), "pool to be restored from its backup");
-    assert_eq!(sketch.waits("pool on agents-1"), "pool to be restored from its backup");
-    sketch.says("masters-1", |status| {
+    let steps = fixture.steps();
+    assert!(!steps.iter().any(|step| step.starts_with("bootstrap")), "{steps:?}");
+    let begins = |node: &str| fixture.newly_enabled(node).contains(&"pool".to_owned());
+    assert!(!MASTERS.into_iter().chain(["agents-1"]).any(begins), "the pool is not enabled on any node");
+    assert_eq!(fixture.waits_for("pool on masters-1"), "pool to be restored from its backup");
+    assert_eq!(fixture.waits_for("net on masters-1"), "pool to be restored from its backup");
+    assert_eq!(fixture.waits_for("pool on agents-1"), "pool to be restored from its backup");
+    fixture.edit_status("masters-1", |status| {
         status.blobs.insert(blob("backup of pool").digest);
     });
-    assert!(sketch.steps().contains(&"found pool".to_owned()), "{:?}", sketch.steps());
-    assert_eq!(sketch.waits("pool on agents-1"), "a master to be chosen that founds pool");
+    assert!(fixture.steps().contains(&"bootstrap pool".to_owned()), "{:?}", fixture.steps());
+    assert_eq!(fixture.waits_for("pool on agents-1"), "a master to be chosen to bootstrap pool");
 }
 
 #[test]
-fn the_version_of_its_engine_is_known_though_another_component_brings_that() {
+fn engine_version_is_found_in_the_packages_of_another_component() {
     let mut cluster = small(1);
     let (architecture, sha256) = ("amd64".to_owned(), Digest::of(b"x"));
-    let (of, version) = ("engine".to_owned(), "20.10.24+dfsg1-1".to_owned());
-    let package = LockedPackage { name: of, version, architecture, sha256, size: 1 };
+    let (component_name, version) = ("engine".to_owned(), "20.10.24+dfsg1-1".to_owned());
+    let package = LockedPackage { name: component_name, version, architecture, sha256, size: 1 };
     cluster.lock.pins.components.get_mut("engine").expect("pinned").packages.push(package);
     assert_eq!(engine_version(&cluster.desired(), &cluster.lock.pins, &name("pool")), "20.10.24+dfsg1-1");
 }
 
 #[test]
-fn everybody_joins_what_one_has_founded_from_the_backup_and_only_what_stands_on_it_is_restarted() {
+fn all_nodes_join_the_restored_cluster_and_only_dependents_restart() {
     on_sim(async {
-        let rig = whole(2).await;
+        let harness = converged_cluster(2).await;
         for id in ["one", "two"] {
-            let before = rig.world.happenings().len();
-            begin(&rig, id);
-            let (outcome, heard) = rig.apply().await.expect("rendered");
+            let before = harness.world.events().len();
+            begin(&harness, id);
+            let (outcome, recorder) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert_eq!(heard.failures(), 0);
-            assert_refounded(&rig, before, 6);
-            let happenings = rig.world.happenings();
-            let started = |happening: &Happening| match &happening.what {
-                Happened::Started(of) => Some(format!("{of} on {}", happening.node)),
+            assert_eq!(recorder.failures(), 0);
+            assert_rebootstrapped(&harness, before, 6);
+            let events = harness.world.events();
+            let started = |event: &SimEvent| match &event.kind {
+                SimEventKind::Started(component_name) => Some(format!("{component_name} on {}", event.node)),
                 _ => None,
             };
-            let started: Vec<String> = happenings.iter().skip(before).filter_map(started).collect();
-            assert_eq!(started, ["edge on edges-1"], "nothing but what has a part of its own in it");
-            let net = |what: &Happened| matches!(what, Happened::Joined(of, Joining::Founded) if *of == name("net"));
-            let founded = happenings.iter().skip(before).filter(|happening| net(&happening.what)).count();
-            assert_eq!(founded, 1, "a backup may be older than the network");
-            assert_whole(&rig);
-            assert_eq!(rig.apply().await.expect("rendered").1.started(), Vec::<String>::new());
+            let started: Vec<String> = events.iter().skip(before).filter_map(started).collect();
+            assert_eq!(started, ["edge on edges-1"], "only dependents with a process restart");
+            let net = |what: &SimEventKind| matches!(what, SimEventKind::Joined(component_name, JoinMode::Bootstrapped) if *component_name == name("net"));
+            let bootstraps = events.iter().skip(before).filter(|event| net(&event.kind)).count();
+            assert_eq!(bootstraps, 1, "a backup may be older than the network");
+            assert_converged(&harness);
+            assert_eq!(harness.apply().await.expect("rendered").1.started(), Vec::<String>::new());
         }
     });
 }
 
 #[test]
-fn whoever_is_away_joins_when_it_is_back() {
+fn paused_node_joins_the_restored_cluster_when_it_returns() {
     for away in ["agents-1", "masters-1", "masters-3"] {
         on_sim(async {
-            let rig = whole(2).await;
-            let before = rig.world.happenings().len();
-            rig.sim.set(&machine(away), PowerState::Paused).await.expect("paused");
-            begin(&rig, "one");
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let harness = converged_cluster(2).await;
+            let before = harness.world.events().len();
+            harness.sim.set(&machine(away), PowerState::Paused).await.expect("paused");
+            begin(&harness, "one");
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{away}: {:#?}", outcome.plan);
-            rig.sim.set(&machine(away), PowerState::On).await.expect("thawed");
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            harness.sim.set(&machine(away), PowerState::On).await.expect("thawed");
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{away}: {:#?}", outcome.plan);
-            assert_refounded(&rig, before, 6);
-            assert_whole(&rig);
+            assert_rebootstrapped(&harness, before, 6);
+            assert_converged(&harness);
         });
     }
 }
 
 #[test]
 fn restoring_both_stores_of_a_running_cluster_restores_the_quorum_store_on_all_masters_first() {
-    let mut sketch = Sketch::whole(&small(2));
+    let mut fixture = PlanFixture::converged(&small(2));
     let mut cluster = small(2);
-    cluster.lock.state.copy_membership(&sketch.desired.state);
+    cluster.lock.state.copy_membership(&fixture.desired.state);
     cluster.lock.state.begin_restore(&name("store"), restore("store", "one"), false);
     cluster.lock.state.begin_restore(&name("pool"), restore("pool", "two"), true);
-    sketch.desired = cluster.desired();
-    let foreseen = forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
-    let rounds = rounds(&foreseen);
+    fixture.desired = cluster.desired();
+    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let rounds = rounds(&preview);
     assert_eq!(rounds[1], MASTERS.map(|master| format!("publish {master}")), "{rounds:#?}");
-    assert!(rounds[2].contains(&"found pool".to_owned()), "{rounds:#?}");
-    assert_eq!(foreseen.progress, Progress::Converged);
-    let proof = prove(&sketch.desired, &sketch.observed, &foreseen, &[], sketch.now);
-    assert!(proof.holds(), "{:#?}", proof.breaches);
+    assert!(rounds[2].contains(&"bootstrap pool".to_owned()), "{rounds:#?}");
+    assert_eq!(preview.progress, Progress::Converged);
+    let report = check_disruption(&fixture.desired, &fixture.observed, &preview, &[], fixture.now);
+    assert!(report.is_safe(), "{:#?}", report.violations);
 }
 
 #[test]
 fn after_the_loss_of_all_masters_both_stores_come_back_together() {
     on_sim(async {
-        let rig = whole(2).await;
+        let harness = converged_cluster(2).await;
         for master in MASTERS {
-            rig.sim.remove(&machine(master)).await.expect("lost");
+            harness.sim.remove(&machine(master)).await.expect("lost");
         }
-        let before = rig.world.happenings().len();
-        rig.project.change(|lock| {
+        let before = harness.world.events().len();
+        harness.project.change(|lock| {
             lock.state.apply(StateChange::BeginEpoch);
             lock.state.begin_restore(&name("store"), restore("store", "one"), false);
             lock.state.begin_restore(&name("pool"), restore("pool", "two"), true);
         });
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_eq!(rig.world.portrait(), portrait_of_whole(&rig));
-        assert_refounded(&rig, before, 6);
+        assert_eq!(harness.world.summary(), converged_summary(&harness));
+        assert_rebootstrapped(&harness, before, 6);
         for master in MASTERS {
-            let status = &outcome.observed.nodes[master].heard.as_ref().expect("heard").status;
+            let status = &outcome.observed.nodes[master].heartbeat.as_ref().expect("a heartbeat").status;
             assert_eq!(status.components["store"].restored.as_deref(), Some("one"), "{master}");
         }
-        assert_eq!(rig.apply().await.expect("rendered").1.started(), Vec::<String>::new());
+        assert_eq!(harness.apply().await.expect("rendered").1.started(), Vec::<String>::new());
     });
 }
 
-/// An apply that is dropped where it stands as soon as `is_time`, by who has become a member of the pool since `from`.
-async fn apply_until(rig: &Rig, from: usize, is_time: impl Fn(&[(NodeName, Joining)]) -> bool) {
-    let (engine, _, _canceller) = rig.engine();
-    let clock = rig.world.clock();
+/// Runs `apply` and drops it once `should_stop` holds for the nodes that joined the pool since event `from`.
+async fn apply_until(harness: &Harness, from: usize, should_stop: impl Fn(&[(NodeName, JoinMode)]) -> bool) {
+    let (engine, _, _canceller) = harness.engine();
+    let clock = harness.world.clock();
     let comes = async {
-        while !is_time(&joined(rig, from)) {
+        while !should_stop(&joined(harness, from)) {
             clock.sleep_until(clock.now().plus(10)).await;
         }
     };
     tokio::select! {
-        outcome = engine.converge(rig.desired()) => panic!("it ended before: {:#?}", outcome.map(|o| o.plan)),
+        outcome = engine.converge(harness.desired()) => panic!("it ended before: {:#?}", outcome.map(|o| o.plan)),
         () = comes => {}
     }
 }
 
-fn masters_of(joined: &[(NodeName, Joining)]) -> usize {
+fn masters_of(joined: &[(NodeName, JoinMode)]) -> usize {
     joined.iter().filter(|(node, _)| node.as_str().starts_with("masters-")).count()
 }
 
-/// That everybody has its part in what was founded last, and how often that was.
-fn assert_one_pool(rig: &Rig, from: usize, nodes: usize) -> usize {
-    let joined = joined(rig, from);
-    let founded = |(_, how): &(NodeName, Joining)| *how == Joining::Founded;
-    let last = joined.iter().rposition(founded).expect("it was founded");
+/// Asserts that all nodes belong to the last bootstrapped pool. Returns the number of bootstraps.
+fn assert_one_pool(harness: &Harness, from: usize, nodes: usize) -> usize {
+    let joined = joined(harness, from);
+    let is_bootstrap = |(_, how): &(NodeName, JoinMode)| *how == JoinMode::Bootstrapped;
+    let last = joined.iter().rposition(is_bootstrap).expect("the pool was bootstrapped");
     let members: BTreeSet<&NodeName> = joined[last..].iter().map(|(node, _)| node).collect();
     assert_eq!(members.len(), nodes, "{joined:?}");
-    assert!(rig.project.lock().state.restores().is_empty(), "the pin is gone");
-    assert_whole(rig);
-    joined.iter().filter(|joined| founded(joined)).count()
+    assert!(harness.project.lock().state.restores().is_empty(), "the restore is cleared from the lock file");
+    assert_converged(harness);
+    joined.iter().filter(|joined| is_bootstrap(joined)).count()
 }
 
-/// A whole cluster in which becoming a member takes its time, and a restore that was begun and stopped as soon as so many masters
-/// were members of what is founded. Who founds it, and since when things happened.
-async fn stopped_after(masters: usize) -> (Rig, NodeName, usize) {
-    let mut rig = whole(2).await;
-    rig.settle(Settings::default());
-    // Of two that join at the same time, neither would be alone with the founder.
+/// Begins a restore with realistic latencies, and stops it once `masters` masters are in the new pool.
+/// Returns the harness, the bootstrap node and the index of the first event of the restore.
+async fn stopped_after(masters: usize) -> (Harness, NodeName, usize) {
+    let mut harness = converged_cluster(2).await;
+    harness.set_settings(Settings::default());
+    // Pause the third master so that the other two do not join at the same time.
     let third = machine("masters-3");
     if masters == 2 {
-        rig.sim.set(&third, PowerState::Paused).await.expect("paused");
+        harness.sim.set(&third, PowerState::Paused).await.expect("paused");
     }
-    let before = rig.world.happenings().len();
-    begin(&rig, "one");
-    apply_until(&rig, before, |joined| {
+    let before = harness.world.events().len();
+    begin(&harness, "one");
+    apply_until(&harness, before, |joined| {
         masters_of(joined) >= masters
-            && rig.project.lock().state.bootstrap_nodes().contains_key(&name("pool"))
+            && harness.project.lock().state.bootstrap_nodes().contains_key(&name("pool"))
     })
     .await;
-    rig.sim.set(&third, PowerState::On).await.expect("thawed");
-    let founder = rig.project.lock().state.bootstrap_nodes()[&name("pool")].clone();
-    (rig, founder, before)
+    harness.sim.set(&third, PowerState::On).await.expect("thawed");
+    let bootstrap_node = harness.project.lock().state.bootstrap_nodes()[&name("pool")].clone();
+    (harness, bootstrap_node, before)
 }
 
 #[test]
-fn whoever_founds_it_may_be_lost_at_any_time() {
-    // With two others there is a majority of those who were masters of it, and it goes on; else it is founded anew.
-    for (masters, founded) in [(0, 1), (1, 2), (2, 2), (3, 1)] {
+fn restore_survives_losing_the_bootstrap_node_at_any_time() {
+    // Once two other masters have joined, the pool keeps its majority. Before that, it is bootstrapped again.
+    for (masters, bootstraps) in [(0, 1), (1, 2), (2, 2), (3, 1)] {
         on_sim(async {
-            let (rig, founder, before) = stopped_after(masters).await;
-            rig.sim.remove(&machine(founder.as_str())).await.expect("lost");
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let (harness, bootstrap_node, before) = stopped_after(masters).await;
+            harness.sim.remove(&machine(bootstrap_node.as_str())).await.expect("lost");
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{masters}: {:#?}", outcome.plan);
-            assert_eq!(assert_one_pool(&rig, before, 6), founded, "{masters}");
-            assert_ne!(rig.project.lock().state.bootstrap_nodes()[&name("pool")], founder);
+            assert_eq!(assert_one_pool(&harness, before, 6), bootstraps, "{masters}");
+            assert_ne!(harness.project.lock().state.bootstrap_nodes()[&name("pool")], bootstrap_node);
         });
     }
 }
 
 #[test]
-fn a_founder_that_comes_back_leaves_its_own_for_what_another_has_founded() {
+fn returning_bootstrap_node_joins_the_newer_cluster() {
     on_sim(async {
-        let (rig, founder, before) = stopped_after(1).await;
-        rig.sim.set(&machine(founder.as_str()), PowerState::Paused).await.expect("paused");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (harness, bootstrap_node, before) = stopped_after(1).await;
+        harness.sim.set(&machine(bootstrap_node.as_str()), PowerState::Paused).await.expect("paused");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert!(rig.project.lock().state.restores().is_empty(), "nobody waits for it: {:#?}", outcome.plan);
-        rig.sim.set(&machine(founder.as_str()), PowerState::On).await.expect("thawed");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        assert!(
+            harness.project.lock().state.restores().is_empty(),
+            "the restore does not wait for the paused node: {:#?}",
+            outcome.plan
+        );
+        harness.sim.set(&machine(bootstrap_node.as_str()), PowerState::On).await.expect("thawed");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_eq!(assert_one_pool(&rig, before, 6), 2);
-        assert_eq!(joined(&rig, before).last(), Some(&(founder, Joining::Joined)));
+        assert_eq!(assert_one_pool(&harness, before, 6), 2);
+        assert_eq!(joined(&harness, before).last(), Some(&(bootstrap_node, JoinMode::Joined)));
     });
 }
 
 #[test]
-fn a_founder_that_cannot_lay_it_down_ends_the_run_and_nobody_leaves_what_there_is() {
+fn failed_restore_ends_the_run_and_nodes_stay_in_the_old_cluster() {
     on_sim(async {
-        let mut rig = whole(1).await;
-        let broken = Component {
+        let mut harness = converged_cluster(1).await;
+        let broken = ComponentBehavior {
             unrestorable_on: ["masters-1".parse().expect("a name")].into(),
-            ..Component::instant()
+            ..ComponentBehavior::instant()
         };
-        rig.settle(Settings { components: [(name("pool"), broken)].into(), ..Settings::instant() });
-        let before = rig.world.happenings().len();
-        begin(&rig, "one");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        harness.set_settings(Settings { components: [(name("pool"), broken)].into(), ..Settings::instant() });
+        let before = harness.world.events().len();
+        begin(&harness, "one");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.plan.progress(), Progress::Partial, "{:#?}", outcome.plan.blocked);
-        let debt: Vec<String> = outcome.plan.debt.iter().map(|debt| debt.subject.to_string()).collect();
-        assert_eq!(debt, ["pool on masters-1"], "{:#?}", outcome.plan.debt);
-        assert_eq!(joined(&rig, before), [], "the others have what there was");
-        assert_eq!(rig.project.lock().state.restores().len(), 1, "and the next run goes on with it");
-        rig.settle(Settings::instant());
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let failure: Vec<String> =
+            outcome.plan.failures.iter().map(|failure| failure.subject.to_string()).collect();
+        assert_eq!(failure, ["pool on masters-1"], "{:#?}", outcome.plan.failures);
+        assert_eq!(joined(&harness, before), [], "the other nodes stay in the old pool");
+        assert_eq!(harness.project.lock().state.restores().len(), 1, "the next run continues the restore");
+        harness.set_settings(Settings::instant());
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_refounded(&rig, before, 5);
+        assert_rebootstrapped(&harness, before, 5);
     });
 }
 
 #[test]
-fn another_backup_takes_the_place_of_one_that_cannot_be_laid_down() {
+fn failed_restore_can_be_superseded_by_another_backup() {
     on_sim(async {
-        let mut rig = whole(1).await;
-        let broken = Component {
+        let mut harness = converged_cluster(1).await;
+        let broken = ComponentBehavior {
             unrestorable_on: [MASTERS[0], MASTERS[1], MASTERS[2]].map(|m| m.parse().expect("a name")).into(),
-            ..Component::instant()
+            ..ComponentBehavior::instant()
         };
-        rig.settle(Settings { components: [(name("pool"), broken)].into(), ..Settings::instant() });
-        let before = rig.world.happenings().len();
-        begin(&rig, "torn");
-        assert_eq!(rig.apply().await.expect("rendered").0.progress, Some(Progress::Partial));
-        rig.settle(Settings::instant());
-        begin(&rig, "good");
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        harness.set_settings(Settings { components: [(name("pool"), broken)].into(), ..Settings::instant() });
+        let before = harness.world.events().len();
+        begin(&harness, "torn");
+        assert_eq!(harness.apply().await.expect("rendered").0.progress, Some(Progress::Partial));
+        harness.set_settings(Settings::instant());
+        begin(&harness, "good");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_refounded(&rig, before, 5);
-        let heard = outcome.observed.nodes.values().filter_map(|seen| seen.heard.as_ref());
-        let laid_down =
-            heard.filter_map(|heard| heard.status.components.get(&name("pool"))?.restored.clone());
-        assert_eq!(laid_down.collect::<Vec<_>>(), ["good"]);
+        assert_rebootstrapped(&harness, before, 5);
+        let heartbeat =
+            outcome.observed.nodes.values().filter_map(|observed_node| observed_node.heartbeat.as_ref());
+        let restored = heartbeat
+            .filter_map(|heartbeat| heartbeat.status.components.get(&name("pool"))?.restored.clone());
+        assert_eq!(restored.collect::<Vec<_>>(), ["good"]);
     });
 }
 
 #[test]
-fn a_master_without_a_machine_holds_up_no_restore() {
-    for of in [vec!["pool"], vec!["store"], vec!["store", "pool"]] {
+fn lost_master_does_not_block_a_restore() {
+    for component_name in [vec!["pool"], vec!["store"], vec!["store", "pool"]] {
         on_sim(async {
-            let rig = whole(2).await;
-            rig.sim.remove(&machine("masters-3")).await.expect("lost");
-            rig.project.change(|lock| {
-                for of in &of {
-                    lock.state.begin_restore(&name(of), restore(of, "one"), *of == "pool");
+            let harness = converged_cluster(2).await;
+            harness.sim.remove(&machine("masters-3")).await.expect("lost");
+            harness.project.change(|lock| {
+                for component_name in &component_name {
+                    lock.state.begin_restore(
+                        &name(component_name),
+                        restore(component_name, "one"),
+                        *component_name == "pool",
+                    );
                 }
             });
-            let (outcome, _) = rig.apply().await.expect("rendered");
-            assert_eq!(outcome.progress, Some(Progress::Converged), "{of:?}: {:#?}", outcome.plan);
-            assert!(rig.project.lock().state.restores().is_empty());
-            assert_whole(&rig);
+            let (outcome, _) = harness.apply().await.expect("rendered");
+            assert_eq!(
+                outcome.progress,
+                Some(Progress::Converged),
+                "{component_name:?}: {:#?}",
+                outcome.plan
+            );
+            assert!(harness.project.lock().state.restores().is_empty());
+            assert_converged(&harness);
         });
     }
 }
 
 #[test]
-fn one_master_of_three_is_enough_to_restore_both_stores_and_lets_the_others_in() {
+fn one_surviving_master_restores_both_stores_and_adds_the_others() {
     on_sim(async {
-        let rig = whole(2).await;
+        let harness = converged_cluster(2).await;
         for lost in ["masters-1", "masters-2"] {
-            rig.sim.remove(&machine(lost)).await.expect("lost");
+            harness.sim.remove(&machine(lost)).await.expect("lost");
         }
-        let observed = rig.engine().0.observe(&rig.desired()).await;
+        let observed = harness.engine().0.observe(&harness.desired()).await;
         let both = [name("store"), name("pool")];
-        let lost = lost_members(&both.clone().into(), &rig.desired(), &observed).expect("it may begin");
-        rig.project.change(|lock| {
-            for of in &both {
+        let lost = lost_members(&both.clone().into(), &harness.desired(), &observed).expect("it may begin");
+        harness.project.change(|lock| {
+            for component_name in &both {
                 lock.state.apply(StateChange::BeginRestore {
-                    component: of.clone(),
-                    restore: restore(of.as_str(), "one"),
-                    bootstrap: of.as_str() == "pool",
+                    component: component_name.clone(),
+                    restore: restore(component_name.as_str(), "one"),
+                    bootstrap: component_name.as_str() == "pool",
                     lost: lost.clone(),
                 });
             }
         });
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert!(rig.project.lock().state.restores().is_empty());
-        assert_whole(&rig);
+        assert!(harness.project.lock().state.restores().is_empty());
+        assert_converged(&harness);
     });
 }
 
 #[test]
-fn whoever_is_left_founds_from_a_backup_also_when_its_store_has_no_majority_any_more() {
-    let mut sketch = Sketch::whole(&small(2));
+fn surviving_master_bootstraps_from_a_backup_without_a_store_majority() {
+    let mut fixture = PlanFixture::converged(&small(2));
     let lost = ["masters-1", "masters-2"].map(castrum_tests::fixture::name);
     let mut cluster = small(2);
-    cluster.lock.state.copy_membership(&sketch.desired.state);
-    for of in ["store", "pool"] {
+    cluster.lock.state.copy_membership(&fixture.desired.state);
+    for component_name in ["store", "pool"] {
         cluster.lock.state.apply(StateChange::BeginRestore {
-            component: name(of),
-            restore: restore(of, "one"),
-            bootstrap: of == "pool",
+            component: name(component_name),
+            restore: restore(component_name, "one"),
+            bootstrap: component_name == "pool",
             lost: lost.clone().into(),
         });
     }
-    sketch.desired = cluster.desired();
+    fixture.desired = cluster.desired();
     for node in &lost {
-        sketch.observed.gone(&machine(node.as_str()));
-        sketch.observed.nodes.remove(node);
+        fixture.observed.record_deletion(&machine(node.as_str()));
+        fixture.observed.nodes.remove(node);
     }
-    sketch.phase("masters-3", "store", Phase::Failing);
-    let snapshots = ["store", "pool"].map(|of| restore(of, "one").snapshot.digest);
-    sketch.observed.filled(&castrum_tests::fixture::name("masters-3"), snapshots);
-    let steps = sketch.steps();
+    fixture.set_phase("masters-3", "store", Phase::Failing);
+    let snapshots = ["store", "pool"].map(|component_name| restore(component_name, "one").snapshot.digest);
+    fixture.observed.record_upload(&castrum_tests::fixture::name("masters-3"), snapshots);
+    let steps = fixture.steps();
     assert!(
         steps.iter().any(|step| step.starts_with("publish masters-3")),
         "the store goes first: {steps:?}"
     );
-    assert!(!steps.contains(&"found pool".to_owned()), "{steps:?}");
-    sketch.phase("masters-3", "store", Phase::Healthy);
-    sketch.says("masters-3", |status| {
+    assert!(!steps.contains(&"bootstrap pool".to_owned()), "{steps:?}");
+    fixture.set_phase("masters-3", "store", Phase::Healthy);
+    fixture.edit_status("masters-3", |status| {
         status.components.get_mut("store").expect("installed").restored = Some("one".to_owned());
     });
-    assert!(sketch.steps().contains(&"found pool".to_owned()), "{:?}", sketch.steps());
+    assert!(fixture.steps().contains(&"bootstrap pool".to_owned()), "{:?}", fixture.steps());
 }
 
 #[test]
-fn a_restore_beside_a_change_of_members_lets_that_be_finished_afterwards() {
-    let grows = |rig: &mut Rig| {
-        rig.cluster.blueprint.groups.get_mut("masters").expect("a group").count = 5;
+fn membership_change_interrupted_by_a_restore_finishes_afterwards() {
+    let grows = |harness: &mut Harness| {
+        harness.cluster.blueprint.groups.get_mut("masters").expect("a group").count = 5;
     };
-    let replaces = |rig: &mut Rig| {
-        rig.project.change(|lock| lock.state.request_replacement(&"masters-3".parse().expect("a name")))
+    let replaces = |harness: &mut Harness| {
+        harness.project.change(|lock| lock.state.request_replacement(&"masters-3".parse().expect("a name")));
     };
-    let changes: [(fn(&mut Rig), _); 2] = [(grows, 5), (replaces, 3)];
-    for (of, (change, masters)) in
-        ["store", "pool"].into_iter().flat_map(|of| changes.map(|change| (of, change)))
+    let changes: [(fn(&mut Harness), _); 2] = [(grows, 5), (replaces, 3)];
+    for (component_name, (change, masters)) in ["store", "pool"]
+        .into_iter()
+        .flat_map(|component_name| changes.map(|change| (component_name, change)))
     {
         on_sim(async {
-            let mut rig = whole(1).await;
-            rig.settle(Settings::default());
-            change(&mut rig);
-            let charter = |of| rig.project.lock().state.members()[&name(of)].clone();
-            apply_until(&rig, 0, |_| charter("store").change.is_some()).await;
-            rig.project.change(|lock| lock.state.begin_restore(&name(of), restore(of, "one"), of == "pool"));
-            let (outcome, _) = rig.apply().await.expect("rendered");
-            assert_eq!(outcome.progress, Some(Progress::Converged), "{of} {masters}: {:#?}", outcome.plan);
-            assert!(rig.project.lock().state.restores().is_empty());
-            assert_eq!([charter("store").seats.len(), charter("pool").seats.len()], [masters; 2]);
-            assert_whole(&rig);
+            let mut harness = converged_cluster(1).await;
+            harness.set_settings(Settings::default());
+            change(&mut harness);
+            let member_list =
+                |component_name| harness.project.lock().state.members()[&name(component_name)].clone();
+            apply_until(&harness, 0, |_| member_list("store").change.is_some()).await;
+            harness.project.change(|lock| {
+                lock.state.begin_restore(
+                    &name(component_name),
+                    restore(component_name, "one"),
+                    component_name == "pool",
+                );
+            });
+            let (outcome, _) = harness.apply().await.expect("rendered");
+            assert_eq!(
+                outcome.progress,
+                Some(Progress::Converged),
+                "{component_name} {masters}: {:#?}",
+                outcome.plan
+            );
+            assert!(harness.project.lock().state.restores().is_empty());
+            assert_eq!([member_list("store").members.len(), member_list("pool").members.len()], [masters; 2]);
+            assert_converged(&harness);
         });
     }
 }
 
 #[test]
-fn one_that_is_killed_at_any_call_or_write_is_completed_by_one_more_run() {
-    let mut touches = 0;
+fn killed_rebootstrap_is_completed_by_the_next_run() {
+    let mut operations = 0;
     on_sim(async {
-        let rig = whole(1).await;
-        begin(&rig, "one");
-        let gate = Gate::new(&rig, None);
-        let (engine, _canceller) = gate.engine(&rig);
-        gate.until_dead(engine.converge(rig.desired())).await.expect("it ended").expect("rendered");
-        touches = gate.touches().len();
+        let harness = converged_cluster(1).await;
+        begin(&harness, "one");
+        let interceptor = Interceptor::new(&harness, None);
+        let (engine, _canceller) = interceptor.engine(&harness);
+        interceptor
+            .run_until_killed(engine.converge(harness.desired()))
+            .await
+            .expect("it ended")
+            .expect("rendered");
+        operations = interceptor.operations().len();
     });
-    assert!(touches > 20, "{touches}");
-    for touch in 0..touches {
-        for moment in [Moment::Before, Moment::Effect, Moment::Answer] {
+    assert!(operations > 20, "{operations}");
+    for operation in 0..operations {
+        for point in [KillPoint::Before, KillPoint::AfterEffect, KillPoint::AfterResponse] {
             on_sim(async {
-                let rig = whole(1).await;
-                let before = rig.world.happenings().len();
-                begin(&rig, "one");
-                let gate = Gate::new(&rig, Some((touch, moment)));
-                let (engine, _canceller) = gate.engine(&rig);
-                gate.until_dead(engine.converge(rig.desired())).await;
+                let harness = converged_cluster(1).await;
+                let before = harness.world.events().len();
+                begin(&harness, "one");
+                let interceptor = Interceptor::new(&harness, Some((operation, point)));
+                let (engine, _canceller) = interceptor.engine(&harness);
+                interceptor.run_until_killed(engine.converge(harness.desired())).await;
                 drop(engine);
-                let (outcome, _) = rig.apply().await.expect("rendered");
+                let (outcome, _) = harness.apply().await.expect("rendered");
                 let ended = outcome.progress;
-                assert_eq!(ended, Some(Progress::Converged), "{touch} {moment:?}: {:#?}", outcome.plan);
-                assert_refounded(&rig, before, 5);
-                assert_whole(&rig);
+                assert_eq!(ended, Some(Progress::Converged), "{operation} {point:?}: {:#?}", outcome.plan);
+                assert_rebootstrapped(&harness, before, 5);
+                assert_converged(&harness);
             });
         }
     }

@@ -1,219 +1,237 @@
-//! A cluster is found again: what labels and agents' words amount to, and in what order new keys are brought to nodes.
+//! Recovering a cluster whose keyring was lost: how labels and agent reports are evaluated, and in which
+//! order nodes get new keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{Digest, NodeName, Role};
-use castrum_model::resource::{Blind, PowerState};
+use castrum_model::resource::{PowerState, UnobservedSite};
 use castrum_model::status::Phase;
 use castrum_planner::plan::{Plan, Progress};
 use castrum_planner::recover::{
-    Answer, Asked, Confidence, Finding, Strangers, Word, forecast_recover, is_refused, judge, plan_recover,
-    strangers,
+    Confidence, Finding, OldCaNodes, ProbeResult, ProbeResults, ReportedIdentity, assess, forecast_recover,
+    is_refused, old_ca_nodes, plan_recover,
 };
 use castrum_tests::cluster::{site, small};
-use castrum_tests::fixture::{Sketch, machine, name};
+use castrum_tests::fixture::{PlanFixture, machine, name};
 
 /// The CA of the keyring that was lost.
-fn lost() -> Digest {
+fn lost_ca() -> Digest {
     Digest::of(b"the lost CA")
 }
 
-fn word(sketch: &Sketch, node: &str) -> Word {
-    Word {
-        cluster: sketch.desired.cluster.clone(),
+fn agent_report(fixture: &PlanFixture, node: &str) -> ReportedIdentity {
+    ReportedIdentity {
+        cluster: fixture.desired.cluster.clone(),
         node: name(node),
         generation: 3,
-        authority: Some(lost()),
+        authority: Some(lost_ca()),
         former: BTreeSet::new(),
-        unwell: BTreeSet::new(),
+        unhealthy: BTreeSet::new(),
     }
 }
 
-/// Every machine tells what its label says.
-fn asked(sketch: &Sketch) -> Asked {
-    let nodes = sketch.nodes();
-    let answer = |node: &NodeName| (machine(node.as_str()), Answer::Said(word(sketch, node.as_str())));
-    Asked { answers: nodes.iter().map(answer).collect(), authority: None }
+/// Survey results in which every agent's report matches its machine's label.
+fn matching_survey(fixture: &PlanFixture) -> ProbeResults {
+    let nodes = fixture.nodes();
+    let answer = |node: &NodeName| {
+        (machine(node.as_str()), ProbeResult::Identified(agent_report(fixture, node.as_str())))
+    };
+    ProbeResults { answers: nodes.iter().map(answer).collect(), authority: None }
 }
 
-fn finding(sketch: &Sketch, asked: &Asked, node: &str) -> Finding {
-    let findings = judge(&sketch.desired, &sketch.observed, asked);
+fn finding(fixture: &PlanFixture, survey: &ProbeResults, node: &str) -> Finding {
+    let findings = assess(&fixture.desired, &fixture.observed, survey);
     findings.into_iter().find(|finding| finding.resource == machine(node)).expect("a finding")
 }
 
 #[test]
-fn a_label_is_believed_as_far_as_the_agent_bears_it_out() {
-    let whole = Sketch::whole(&small(2));
-    let other = |change: fn(&mut Word)| {
-        let mut word = word(&whole, "agents-1");
-        change(&mut word);
-        Answer::Said(word)
+fn label_confidence_depends_on_the_agent_report() {
+    let converged = PlanFixture::converged(&small(2));
+    let other = |change: fn(&mut ReportedIdentity)| {
+        let mut report = agent_report(&converged, "agents-1");
+        change(&mut report);
+        ProbeResult::Identified(report)
     };
-    let silent = Answer::Silent("it cannot be reached".to_owned());
-    let table: [(&str, Answer, Confidence); 8] = [
+    let unreachable = ProbeResult::Unreachable("it cannot be reached".to_owned());
+    let table: [(&str, ProbeResult, Confidence); 8] = [
         ("both agree", other(|_| {}), Confidence::Certain),
-        ("another node", other(|word| word.node = name("masters-1")), Confidence::Ambiguous),
+        ("another node", other(|report| report.node = name("masters-1")), Confidence::Ambiguous),
         (
             "another cluster",
-            other(|word| word.cluster = "ba9876543210".parse().expect("an id")),
+            other(|report| report.cluster = "ba9876543210".parse().expect("an id")),
             Confidence::Ambiguous,
         ),
-        ("a CA of its own", other(|word| word.authority = Some(Digest::of(b"mine"))), Confidence::Ambiguous),
-        ("another host key", Answer::OtherHostKey("SHA256:x".to_owned()), Confidence::Ambiguous),
-        ("an unknown host key", Answer::UnknownHostKey("SHA256:x".to_owned()), Confidence::Likely),
-        ("silence", silent, Confidence::Likely),
-        ("no agent", Answer::NoAgent, Confidence::Likely),
+        (
+            "a CA of its own",
+            other(|report| report.authority = Some(Digest::of(b"mine"))),
+            Confidence::Ambiguous,
+        ),
+        ("another host key", ProbeResult::HostKeyMismatch("SHA256:x".to_owned()), Confidence::Ambiguous),
+        ("an unknown host key", ProbeResult::UnknownHostKey("SHA256:x".to_owned()), Confidence::Likely),
+        ("unreachable", unreachable, Confidence::Likely),
+        ("no agent", ProbeResult::NoAgent, Confidence::Likely),
     ];
-    for (what, answer, wanted) in table {
-        let mut asked = asked(&whole);
-        asked.answers.insert(machine("agents-1"), answer);
-        let finding = finding(&whole, &asked, "agents-1");
-        assert_eq!(finding.confidence, wanted, "{what}: {finding:?}");
-        assert!(wanted != Confidence::Ambiguous || finding.remedy.is_some(), "{what}: no remedy");
-        let findings = judge(&whole.desired, &whole.observed, &asked);
-        assert_eq!(is_refused(&whole.desired, &findings), wanted == Confidence::Ambiguous, "{what}");
+    for (case, answer, expected) in table {
+        let mut survey = matching_survey(&converged);
+        survey.answers.insert(machine("agents-1"), answer);
+        let finding = finding(&converged, &survey, "agents-1");
+        assert_eq!(finding.confidence, expected, "{case}: {finding:?}");
+        assert!(expected != Confidence::Ambiguous || finding.hint.is_some(), "{case}: no hint");
+        let findings = assess(&converged.desired, &converged.observed, &survey);
+        assert_eq!(is_refused(&converged.desired, &findings), expected == Confidence::Ambiguous, "{case}");
     }
 }
 
 #[test]
-fn what_a_place_shows_is_listed_with_what_it_does_not_show() {
-    let mut sketch = Sketch::whole(&small(2));
-    let mut asked = asked(&sketch);
-    let mut seen = sketch.observed.resources[&machine("agents-1")].clone();
-    seen.path = machine("agents-9");
-    sketch.observed.saw(seen);
-    sketch.observed.gone(&machine("agents-1"));
-    let mut off = sketch.observed.resources[&machine("agents-2")].clone();
+fn findings_list_both_observed_and_missing_resources() {
+    let mut fixture = PlanFixture::converged(&small(2));
+    let mut survey = matching_survey(&fixture);
+    let mut extra = fixture.observed.resources[&machine("agents-1")].clone();
+    extra.path = machine("agents-9");
+    fixture.observed.record_resource(extra);
+    fixture.observed.record_deletion(&machine("agents-1"));
+    let mut off = fixture.observed.resources[&machine("agents-2")].clone();
     off.machine.as_mut().expect("a machine").power = PowerState::Off;
-    sketch.observed.saw(off);
-    asked.answers.remove(&machine("agents-2"));
-    asked.answers.insert(machine("masters-3"), Answer::Silent("it refused every identity".to_owned()));
-    let mut twice = sketch.observed.resources[&machine("masters-2")].clone();
+    fixture.observed.record_resource(off);
+    survey.answers.remove(&machine("agents-2"));
+    survey
+        .answers
+        .insert(machine("masters-3"), ProbeResult::Unreachable("it refused every identity".to_owned()));
+    let mut twice = fixture.observed.resources[&machine("masters-2")].clone();
     twice.note = Some("also found on `10.0.0.9`".to_owned());
-    sketch.observed.saw(twice);
-    let findings = judge(&sketch.desired, &sketch.observed, &asked);
-    let opts = castrum::view::Opts { width: 100, color: false, now: sketch.now };
+    fixture.observed.record_resource(twice);
+    let findings = assess(&fixture.desired, &fixture.observed, &survey);
+    let opts = castrum::view::Opts { width: 100, color: false, now: fixture.now };
     insta::assert_snapshot!("findings", castrum::view::recover::findings_text(&findings, &opts));
-    assert!(is_refused(&sketch.desired, &findings), "a label that is there twice");
+    assert!(is_refused(&fixture.desired, &findings), "a duplicate label");
 }
 
 #[test]
-fn a_place_that_cannot_be_seen_has_lost_nothing() {
-    let mut sketch = Sketch::whole(&small(1));
-    sketch.observed.resources.clear();
-    sketch.observed.blind.push(Blind { site: site(), kind: None, reason: "no answer".to_owned() });
-    let findings = judge(&sketch.desired, &sketch.observed, &Asked::default());
-    assert!(findings.iter().all(|finding| finding.confidence == Confidence::Unseen), "{findings:#?}");
+fn resources_of_an_unobserved_site_are_not_reported_as_lost() {
+    let mut fixture = PlanFixture::converged(&small(1));
+    fixture.observed.resources.clear();
+    fixture.observed.unobserved.push(UnobservedSite {
+        site: site(),
+        kind: None,
+        reason: "no response".to_owned(),
+    });
+    let findings = assess(&fixture.desired, &fixture.observed, &ProbeResults::default());
+    assert!(findings.iter().all(|finding| finding.confidence == Confidence::Unobserved), "{findings:#?}");
 }
 
 #[test]
-fn whom_all_trust_is_not_for_one_node_to_say() {
-    let sketch = Sketch::whole(&small(1));
-    let mut asked = asked(&sketch);
-    let planted = Digest::of(b"planted");
-    let mut word = word(&sketch, "masters-1");
-    word.former.insert(planted.clone());
-    asked.answers.insert(machine("masters-1"), Answer::Said(word));
-    assert_eq!(asked.agreed(&sketch.desired.cluster), BTreeSet::from([lost()]));
-    assert_eq!(finding(&sketch, &asked, "masters-1").confidence, Confidence::Certain);
+fn one_node_cannot_add_a_trusted_ca() {
+    let fixture = PlanFixture::converged(&small(1));
+    let mut survey = matching_survey(&fixture);
+    let injected = Digest::of(b"injected");
+    let mut report = agent_report(&fixture, "masters-1");
+    report.former.insert(injected.clone());
+    survey.answers.insert(machine("masters-1"), ProbeResult::Identified(report));
+    assert_eq!(survey.accepted_cas(&fixture.desired.cluster), BTreeSet::from([lost_ca()]));
+    assert_eq!(finding(&fixture, &survey, "masters-1").confidence, Confidence::Certain);
 }
 
-/// Right after the keyring was lost, with nobody heard.
-fn bereft(agents: u32) -> (Sketch, Strangers) {
-    let mut sketch = Sketch::whole(&small(agents));
-    let strangers = strangers(&sketch.desired, &sketch.observed, &asked(&sketch));
-    sketch.observed.nodes.clear();
-    sketch.observed.listening_since = Some(sketch.now);
-    (sketch, strangers)
+/// A cluster right after its keyring was lost, with no node reachable.
+fn after_keyring_loss(agents: u32) -> (PlanFixture, OldCaNodes) {
+    let mut fixture = PlanFixture::converged(&small(agents));
+    let old_nodes = old_ca_nodes(&fixture.desired, &fixture.observed, &matching_survey(&fixture));
+    fixture.observed.nodes.clear();
+    fixture.observed.listening_since = Some(fixture.now);
+    (fixture, old_nodes)
 }
 
-fn steps(sketch: &Sketch, strangers: &Strangers) -> (Vec<String>, Plan) {
-    let plan = plan_recover(&sketch.desired, &sketch.observed, strangers, sketch.now);
+fn steps(fixture: &PlanFixture, old_ca_nodes: &OldCaNodes) -> (Vec<String>, Plan) {
+    let plan = plan_recover(&fixture.desired, &fixture.observed, old_ca_nodes, fixture.now);
     (plan.steps.iter().map(|step| step.id.to_string()).collect(), plan)
 }
 
-/// Lets a node be admitted anew and heard, as it was when the cluster was whole.
-fn admit(sketch: &mut Sketch, whole: &Sketch, node: &str) {
-    sketch.now = sketch.now.plus(1000);
-    let mut seen = whole.observed.nodes[&name(node)].clone();
-    seen.enrolled_at = Some(sketch.now);
-    let heard = seen.heard.as_mut().expect("it was heard");
-    heard.at = sketch.now;
-    let status = std::sync::Arc::make_mut(&mut heard.status);
+/// Re-enrolls a node and restores its status from the converged fixture.
+fn reenroll(fixture: &mut PlanFixture, converged: &PlanFixture, node: &str) {
+    fixture.now = fixture.now.plus(1000);
+    let mut observed_node = converged.observed.nodes[&name(node)].clone();
+    observed_node.enrolled_at = Some(fixture.now);
+    let heartbeat = observed_node.heartbeat.as_mut().expect("the node has a heartbeat");
+    heartbeat.at = fixture.now;
+    let status = std::sync::Arc::make_mut(&mut heartbeat.status);
     let checks = status.components.values_mut().flat_map(|component| component.checks.values_mut());
     checks.for_each(|check| check.at = status.started_at);
-    sketch.observed.nodes.insert(name(node), seen);
+    fixture.observed.nodes.insert(name(node), observed_node);
 }
 
 #[test]
-fn new_keys_come_to_one_master_at_a_time_and_to_agents_after_them() {
-    let (mut sketch, strangers) = bereft(3);
-    let whole = Sketch::whole(&small(3));
+fn new_keys_go_to_one_master_at_a_time_and_then_to_agents() {
+    let (mut fixture, old_ca_nodes) = after_keyring_loss(3);
+    let converged = PlanFixture::converged(&small(3));
     for master in ["masters-1", "masters-2", "masters-3"] {
-        assert_eq!(steps(&sketch, &strangers).0, [format!("readmit {master}")]);
-        admit(&mut sketch, &whole, master);
-        let began = sketch.observed.nodes[&name(master)].heard.as_ref().expect("heard").status.started_at;
-        sketch.phase(master, "store", Phase::Settling);
-        assert!(steps(&sketch, &strangers).0.is_empty(), "{master} is not healthy yet");
-        sketch.phase(master, "store", Phase::Healthy);
-        sketch.says(master, |status| status.started_at = began.plus(1));
-        assert!(steps(&sketch, &strangers).0.is_empty(), "no check was run since {master} changed over");
-        sketch.says(master, |status| status.started_at = began);
+        assert_eq!(steps(&fixture, &old_ca_nodes).0, [format!("re-enroll {master}")]);
+        reenroll(&mut fixture, &converged, master);
+        let began =
+            fixture.observed.nodes[&name(master)].heartbeat.as_ref().expect("a heartbeat").status.started_at;
+        fixture.set_phase(master, "store", Phase::Settling);
+        assert!(steps(&fixture, &old_ca_nodes).0.is_empty(), "{master} is not healthy yet");
+        fixture.set_phase(master, "store", Phase::Healthy);
+        fixture.edit_status(master, |status| status.started_at = began.plus(1));
+        assert!(steps(&fixture, &old_ca_nodes).0.is_empty(), "no check has run since {master} switched keys");
+        fixture.edit_status(master, |status| status.started_at = began);
     }
     assert_eq!(
-        steps(&sketch, &strangers).0,
-        ["readmit agents-1", "readmit agents-2", "readmit agents-3", "readmit edges-1"]
+        steps(&fixture, &old_ca_nodes).0,
+        ["re-enroll agents-1", "re-enroll agents-2", "re-enroll agents-3", "re-enroll edges-1"]
     );
-    sketch.desired.limits.agents_at_once = 2;
-    assert_eq!(steps(&sketch, &strangers).0.len(), 2, "agents come in bounded batches");
+    fixture.desired.limits.max_unavailable = 2;
+    assert_eq!(steps(&fixture, &old_ca_nodes).0.len(), 2, "agents come in bounded batches");
     for agent in ["agents-1", "agents-2", "agents-3", "edges-1"] {
-        admit(&mut sketch, &whole, agent);
+        reenroll(&mut fixture, &converged, agent);
     }
-    assert_eq!(steps(&sketch, &strangers).1.progress(), Progress::Converged);
+    assert_eq!(steps(&fixture, &old_ca_nodes).1.progress(), Progress::Converged);
 }
 
 #[test]
-fn a_master_that_is_not_healthy_afterwards_stops_all_others() {
-    let (mut sketch, strangers) = bereft(1);
-    let whole = Sketch::whole(&small(1));
-    admit(&mut sketch, &whole, "masters-1");
-    sketch.phase("masters-1", "store", Phase::Failing);
-    assert_eq!(steps(&sketch, &strangers).1.progress(), Progress::Pending);
-    sketch.now = sketch.now.plus(u64::from(sketch.desired.limits.settle_seconds) * 1000);
-    let (ids, plan) = steps(&sketch, &strangers);
+fn master_unhealthy_after_reenrollment_stops_the_recovery() {
+    let (mut fixture, old_ca_nodes) = after_keyring_loss(1);
+    let converged = PlanFixture::converged(&small(1));
+    reenroll(&mut fixture, &converged, "masters-1");
+    fixture.set_phase("masters-1", "store", Phase::Failing);
+    assert_eq!(steps(&fixture, &old_ca_nodes).1.progress(), Progress::Pending);
+    fixture.now = fixture.now.plus(u64::from(fixture.desired.limits.ready_seconds) * 1000);
+    let (ids, plan) = steps(&fixture, &old_ca_nodes);
     assert!(ids.is_empty() && plan.progress() == Progress::Partial, "{plan:#?}");
-    assert!(plan.debt[0].reason.to_string().contains("store is failing"), "{:?}", plan.debt);
-    let mut known = strangers;
-    known.known.get_mut(&name("masters-1")).expect("a stranger").insert("store".parse().expect("a name"));
-    assert_eq!(steps(&sketch, &known).0, ["readmit masters-2"], "it was failing before");
+    assert!(plan.failures[0].reason.to_string().contains("store is failing"), "{:?}", plan.failures);
+    let mut already_failing = old_ca_nodes;
+    already_failing
+        .reachable
+        .get_mut(&name("masters-1"))
+        .expect("a node with the old CA")
+        .insert("store".parse().expect("a name"));
+    assert_eq!(steps(&fixture, &already_failing).0, ["re-enroll masters-2"], "it was failing before");
 }
 
 #[test]
-fn a_node_that_cannot_be_asked_is_debt_and_holds_up_nobody() {
-    let (sketch, mut strangers) = bereft(1);
-    strangers.known.remove(&name("masters-1"));
-    strangers.unread.insert(name("masters-1"), "its machine is off".to_owned());
-    let forecast = forecast_recover(&sketch.desired, &sketch.observed, &strangers, sketch.now);
+fn node_that_cannot_be_queried_fails_without_blocking_others() {
+    let (fixture, mut old_ca_nodes) = after_keyring_loss(1);
+    old_ca_nodes.reachable.remove(&name("masters-1"));
+    old_ca_nodes.unreachable.insert(name("masters-1"), "its machine is off".to_owned());
+    let forecast = forecast_recover(&fixture.desired, &fixture.observed, &old_ca_nodes, fixture.now);
     let rounds: Vec<Vec<String>> = forecast
         .rounds
         .iter()
         .map(|round| round.steps.iter().map(|step| step.id.to_string()).collect())
         .collect();
-    let agents = vec!["readmit agents-1", "readmit edges-1"];
-    assert_eq!(rounds, [vec!["readmit masters-2"], vec!["readmit masters-3"], agents, vec![]]);
+    let agents = vec!["re-enroll agents-1", "re-enroll edges-1"];
+    assert_eq!(rounds, [vec!["re-enroll masters-2"], vec!["re-enroll masters-3"], agents, vec![]]);
     assert_eq!(forecast.progress, Progress::Partial);
-    assert!(forecast.rounds[0].debt[0].reason.to_string().contains("its machine is off"));
+    assert!(forecast.rounds[0].failures[0].reason.to_string().contains("its machine is off"));
 }
 
 #[test]
-fn who_holds_to_our_keyring_is_no_stranger() {
-    let sketch = Sketch::whole(&small(1));
-    let mut asked = asked(&sketch);
-    asked.authority = Some(lost());
-    let known = strangers(&sketch.desired, &sketch.observed, &asked);
-    assert_eq!(known, Strangers::default());
-    asked.authority = Some(Digest::of(b"new"));
-    let known: BTreeMap<_, _> = strangers(&sketch.desired, &sketch.observed, &asked).known;
-    assert_eq!(known.len(), sketch.desired.nodes.len());
-    assert!(sketch.desired.nodes.values().any(|node| node.role == Role::Master));
+fn node_with_the_current_ca_needs_no_reenrollment() {
+    let fixture = PlanFixture::converged(&small(1));
+    let mut survey = matching_survey(&fixture);
+    survey.authority = Some(lost_ca());
+    let pending = old_ca_nodes(&fixture.desired, &fixture.observed, &survey);
+    assert_eq!(pending, OldCaNodes::default());
+    survey.authority = Some(Digest::of(b"new"));
+    let pending: BTreeMap<_, _> = old_ca_nodes(&fixture.desired, &fixture.observed, &survey).reachable;
+    assert_eq!(pending.len(), fixture.desired.nodes.len());
+    assert!(fixture.desired.nodes.values().any(|node| node.role == Role::Master));
 }

@@ -1,63 +1,64 @@
-//! Machines that are replaced: masters one at a time and before all others, agents a few at a time, and never more than may be
-//! away.
+//! Machine replacement: masters first and one at a time, then agents in batches within the disruption limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{
     Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
 };
-use castrum_model::resource::{Abilities, Blind, PowerState, Property};
+use castrum_model::resource::{Capabilities, MachineProperty, PowerState, UnobservedSite};
 use castrum_model::status::Phase;
-use castrum_planner::change::{Remade, replace_others};
+use castrum_planner::change::{MachineDiff, update_replacement_marks};
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{NodeLifecycle, StateChange, machines};
-use castrum_planner::membership::{OtherMasters, masters_to_pin};
+use castrum_planner::lock::{NodeLifecycle, StateChange, machine_configs};
+use castrum_planner::membership::{MasterChangeError, masters_to_pin};
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Action, Area, Gate, Progress, Step};
-use castrum_planner::safety::{Rule, prove};
-use castrum_provider_sim::{Component, Faults, Happened, Range, Settings, Sim};
-use castrum_tests::assertions::{assert_whole, fewest_serving};
+use castrum_planner::plan::{Action, Condition, FailureArea, Progress, Step};
+use castrum_planner::safety::{AvailabilityRule, check_disruption};
+use castrum_provider_sim::{ComponentBehavior, Faults, Range, Settings, Sim, SimEventKind};
+use castrum_tests::assertions::{assert_converged, min_serving_nodes};
 use castrum_tests::cluster::{Cluster, SITE, small};
-use castrum_tests::fixture::{Sketch, machine, name};
-use castrum_tests::harness::{Rig, on_sim};
+use castrum_tests::fixture::{PlanFixture, machine, name};
+use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::state::StateFixture as _;
 
-fn replace(rig: &Rig, nodes: impl IntoIterator<Item = NodeName>) {
-    rig.project.change(|lock| lock.state.mark_for_replacement(nodes));
+fn replace(harness: &Harness, nodes: impl IntoIterator<Item = NodeName>) {
+    harness.project.change(|lock| lock.state.mark_for_replacement(nodes));
 }
 
-/// A cluster with enough of everything that something may be replaced.
+/// A cluster with enough spare nodes to replace any of them.
 fn cluster(agents: u32, at_once: u32) -> Cluster {
-    small(agents).group("edges", Role::PublicAgent, 3).limits(|limits| limits.agents_at_once = at_once)
+    small(agents).group("edges", Role::PublicAgent, 3).limits(|limits| limits.max_unavailable = at_once)
 }
 
-/// A place where nodes have a task that takes a moment to end.
+/// Settings in which each node has one task that takes two seconds to end.
 fn busy() -> Settings {
-    let component = Component { tasks: 1, end: Range::exactly(2_000), ..Component::default() };
+    let component =
+        ComponentBehavior { tasks: 1, end: Range::exactly(2_000), ..ComponentBehavior::default() };
     Settings { component, ..Settings::default() }
 }
 
-/// When each node's machine went, and when all of its next was healthy, in order of the former.
-fn absences(rig: &Rig, from: usize) -> Vec<(NodeName, Timestamp, Timestamp)> {
-    let desired = rig.desired();
+/// For each replacement, in order: the node, when its machine went off, and when the new machine was fully
+/// healthy.
+fn outages(harness: &Harness, from: usize) -> Vec<(NodeName, Timestamp, Timestamp)> {
+    let desired = harness.desired();
     let mut healthy: BTreeMap<NodeName, BTreeSet<String>> = BTreeMap::new();
     let mut all: Vec<(NodeName, Timestamp, Timestamp)> = Vec::new();
-    for happening in rig.world.happenings().into_iter().skip(from) {
-        match happening.what {
-            Happened::Off => {
-                healthy.remove(&happening.node);
-                all.push((happening.node, happening.at, Timestamp(u64::MAX)));
+    for event in harness.world.events().into_iter().skip(from) {
+        match event.kind {
+            SimEventKind::PoweredOff => {
+                healthy.remove(&event.node);
+                all.push((event.node, event.at, Timestamp(u64::MAX)));
             }
-            Happened::Healthy(component) => {
-                let its = healthy.entry(happening.node.clone()).or_default();
-                its.insert(component.to_string());
-                let role = desired.nodes[&happening.node].role;
-                if its.len() == desired.carried[&role].len()
-                    && let Some(absence) = all
+            SimEventKind::Healthy(component) => {
+                let components = healthy.entry(event.node.clone()).or_default();
+                components.insert(component.to_string());
+                let role = desired.nodes[&event.node].role;
+                if components.len() == desired.role_components[&role].len()
+                    && let Some(outage) = all
                         .iter_mut()
-                        .find(|(node, _, until)| *node == happening.node && *until == Timestamp(u64::MAX))
+                        .find(|(node, _, until)| *node == event.node && *until == Timestamp(u64::MAX))
                 {
-                    absence.2 = happening.at;
+                    outage.2 = event.at;
                 }
             }
             _ => {}
@@ -66,45 +67,51 @@ fn absences(rig: &Rig, from: usize) -> Vec<(NodeName, Timestamp, Timestamp)> {
     all
 }
 
-/// Of each absence, who else was away when it began.
-fn away_at_once(absences: &[(NodeName, Timestamp, Timestamp)]) -> usize {
+/// The largest number of nodes that were down at once.
+fn max_down_at_once(periods: &[(NodeName, Timestamp, Timestamp)]) -> usize {
     let at =
-        |begun: Timestamp| absences.iter().filter(move |(_, from, until)| *from <= begun && begun < *until);
-    absences.iter().map(|(_, begun, _)| at(*begun).count()).max().unwrap_or_default()
+        |begun: Timestamp| periods.iter().filter(move |(_, from, until)| *from <= begun && begun < *until);
+    periods.iter().map(|(_, begun, _)| at(*begun).count()).max().unwrap_or_default()
 }
 
 #[test]
-fn a_whole_cluster_gets_other_machines_masters_first_and_a_few_at_a_time() {
+fn replacing_all_machines_starts_with_masters_and_proceeds_in_batches() {
     on_sim(async {
-        let rig = Rig::new(cluster(5, 2), busy());
-        rig.apply().await.expect("rendered");
-        rig.world.record();
-        let nodes: Vec<NodeName> = rig.desired().nodes.keys().cloned().collect();
-        let made = rig.world.audit().made;
-        replace(&rig, nodes.clone());
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let harness = Harness::new(cluster(5, 2), busy());
+        harness.apply().await.expect("rendered");
+        harness.world.record();
+        let nodes: Vec<NodeName> = harness.desired().nodes.keys().cloned().collect();
+        let created = harness.world.audit().created;
+        replace(&harness, nodes.clone());
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
-        assert_eq!(rig.world.audit().made - made, nodes.len() as u64, "each was made anew once");
-        assert!(rig.project.lock().state.replaced_nodes().is_empty());
-        let all = absences(&rig, 0);
-        let role = |node: &NodeName| rig.desired().nodes[node].role;
-        let of =
-            |wanted: Role| all.iter().filter(|(node, ..)| role(node) == wanted).cloned().collect::<Vec<_>>();
-        let (masters, agents, edges) = (of(Role::Master), of(Role::Agent), of(Role::PublicAgent));
+        assert_converged(&harness);
+        assert_eq!(
+            harness.world.audit().created - created,
+            nodes.len() as u64,
+            "each machine was re-created once"
+        );
+        assert!(harness.project.lock().state.replaced_nodes().is_empty());
+        let all = outages(&harness, 0);
+        let role = |node: &NodeName| harness.desired().nodes[node].role;
+        let outages_of = |expected: Role| {
+            all.iter().filter(|(node, ..)| role(node) == expected).cloned().collect::<Vec<_>>()
+        };
+        let (masters, agents, edges) =
+            (outages_of(Role::Master), outages_of(Role::Agent), outages_of(Role::PublicAgent));
         assert_eq!((masters.len(), agents.len(), edges.len()), (3, 5, 3));
-        assert_eq!(away_at_once(&masters), 1, "{masters:?}");
+        assert_eq!(max_down_at_once(&masters), 1, "{masters:?}");
         let last = masters.iter().map(|(.., until)| *until).max().expect("three");
         let others: Vec<_> = agents.iter().chain(&edges).cloned().collect();
         assert!(others.iter().all(|(_, from, _)| *from >= last), "agents come after masters: {all:?}");
-        assert_eq!(away_at_once(&others), 2, "{others:?}");
-        let canary = u64::from(rig.desired().limits.canary_seconds) * 1000;
+        assert_eq!(max_down_at_once(&others), 2, "{others:?}");
+        let canary = u64::from(harness.desired().limits.min_ready_seconds) * 1000;
         for group in [agents, edges] {
-            let (_, _, first_well) = group[0];
-            assert!(group[1..].iter().all(|(_, from, _)| from.since(first_well) >= canary), "{group:?}");
+            let (_, _, first_healthy) = group[0];
+            assert!(group[1..].iter().all(|(_, from, _)| from.since(first_healthy) >= canary), "{group:?}");
         }
-        let (_, heard) = rig.apply().await.expect("rendered");
-        assert_eq!(heard.started(), Vec::<String>::new());
+        let (_, recorder) = harness.apply().await.expect("rendered");
+        assert_eq!(recorder.started(), Vec::<String>::new());
     });
 }
 
@@ -118,71 +125,74 @@ fn a_machine_that_does_not_come_up_keeps_the_others_from_being_replaced() {
             },
             ..busy()
         };
-        let mut rig = Rig::new(cluster(4, 2), faults(&[]));
-        rig.apply().await.expect("rendered");
-        rig.settle(faults(&["agents-1"]));
-        replace(&rig, (1..=4).map(|n| name(&format!("agents-{n}"))));
-        rig.world.record();
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        let mut harness = Harness::new(cluster(4, 2), faults(&[]));
+        harness.apply().await.expect("rendered");
+        harness.set_settings(faults(&["agents-1"]));
+        replace(&harness, (1..=4).map(|n| name(&format!("agents-{n}"))));
+        harness.world.record();
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        let off: Vec<NodeName> = absences(&rig, 0).into_iter().map(|(node, ..)| node).collect();
+        let off: Vec<NodeName> = outages(&harness, 0).into_iter().map(|(node, ..)| node).collect();
         assert_eq!(off, [name("agents-1")]);
         let waits =
             outcome.plan.blocked.iter().find(|wait| wait.subject.to_string() == "replacement of agents-2");
-        assert!(waits.is_some_and(|wait| wait.by_debt), "{:#?}", outcome.plan.blocked);
-        // Mended, the next run goes on with the rest.
-        rig.settle(faults(&[]));
-        replace(&rig, [name("agents-1")]);
-        let (outcome, _) = rig.apply().await.expect("rendered");
+        assert!(waits.is_some_and(|wait| wait.stalled), "{:#?}", outcome.plan.blocked);
+        // Once the machine boots, the next run replaces the rest.
+        harness.set_settings(faults(&[]));
+        replace(&harness, [name("agents-1")]);
+        let (outcome, _) = harness.apply().await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
+        assert_converged(&harness);
     });
 }
 
 #[test]
-fn masters_that_are_replaced_lose_no_majority_wherever_the_installer_stops() {
+fn interrupted_master_replacement_never_loses_quorum() {
     for after in (0..120_000).step_by(8_000) {
         on_sim(async {
-            let rig = Rig::new(small(1), Settings::default());
-            rig.apply().await.expect("rendered");
-            let made = rig.world.audit().made;
-            replace(&rig, [1, 2, 3].map(|n| name(&format!("masters-{n}"))));
-            rig.world.record();
-            rig.apply_stopped_after(after).await;
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let harness = Harness::new(small(1), Settings::default());
+            harness.apply().await.expect("rendered");
+            let created = harness.world.audit().created;
+            replace(&harness, [1, 2, 3].map(|n| name(&format!("masters-{n}"))));
+            harness.world.record();
+            harness.apply_stopped_after(after).await;
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{after} {:#?}", outcome.plan);
-            assert_whole(&rig);
-            assert_eq!(rig.world.audit().made, made + 3, "{after}");
-            assert_eq!(away_at_once(&absences(&rig, 0)), 1, "{after}");
+            assert_converged(&harness);
+            assert_eq!(harness.world.audit().created, created + 3, "{after}");
+            assert_eq!(max_down_at_once(&outages(&harness, 0)), 1, "{after}");
         });
     }
 }
 
-/// A sketch of which these are to be replaced.
-fn to_replace(cluster: &Cluster, nodes: &[&str]) -> Sketch {
-    let mut sketch = Sketch::whole(cluster);
-    sketch.desired.state.mark_for_replacement(nodes.iter().map(|node| name(node)));
-    sketch
+/// A converged fixture with `nodes` marked for replacement.
+fn to_replace(cluster: &Cluster, nodes: &[&str]) -> PlanFixture {
+    let mut fixture = PlanFixture::converged(cluster);
+    fixture.desired.state.mark_for_replacement(nodes.iter().map(|node| name(node)));
+    fixture
 }
 
 #[test]
-fn a_master_goes_when_it_is_expelled_and_is_not_let_in_again_before_it_is_another() {
-    let mut sketch = to_replace(&small(1), &["masters-2"]);
-    let waits = sketch.gate("remove here/machine/masters-2");
-    assert_eq!(waits, Some(Gate::Turn), "{:#?}", sketch.plan().blocked);
-    assert!(sketch.steps().iter().all(|step| !step.contains("machine/masters-2")), "{:?}", sketch.steps());
-    sketch.desired.state.edit_members(|members| {
-        for charter in members.values_mut() {
-            charter.seats.remove(&name("masters-2"));
+fn replaced_master_is_deleted_after_member_removal_and_not_readded_before() {
+    let mut fixture = to_replace(&small(1), &["masters-2"]);
+    let waits = fixture.condition("remove here/machine/masters-2");
+    assert_eq!(waits, Some(Condition::Turn), "{:#?}", fixture.plan().blocked);
+    assert!(fixture.steps().iter().all(|step| !step.contains("machine/masters-2")), "{:?}", fixture.steps());
+    fixture.desired.state.edit_members(|members| {
+        for member_list in members.values_mut() {
+            member_list.members.remove(&name("masters-2"));
         }
     });
-    let plan = sketch.plan();
+    let plan = fixture.plan();
     let steps: Vec<String> = plan.steps.iter().map(|step| step.id.to_string()).collect();
     assert!(
         steps.iter().any(|id| id == "cordon masters-2" || id == "remove here/machine/masters-2"),
         "{steps:?}"
     );
-    assert!(!steps.iter().any(|step| step.starts_with("members of")), "it is let in again: {steps:?}");
+    assert!(
+        !steps.iter().any(|step| step.starts_with("record members of")),
+        "the old machine is added again: {steps:?}"
+    );
     assert!(!steps.iter().any(|step| step.starts_with("publish masters-2")), "{steps:?}");
 }
 
@@ -190,18 +200,18 @@ fn a_master_goes_when_it_is_expelled_and_is_not_let_in_again_before_it_is_anothe
 fn the_only_master_is_not_replaced() {
     let mut one = small(1);
     one.blueprint.groups.get_mut("masters").expect("a group").count = 1;
-    let sketch = to_replace(&one, &["masters-1"]);
+    let fixture = to_replace(&one, &["masters-1"]);
     let pinned = BTreeSet::from([name("masters-1")]);
-    let refused = masters_to_pin(&pinned, &sketch.desired, &sketch.observed);
-    assert_eq!(refused, Err(OtherMasters::Alone { node: name("masters-1") }));
+    let refused = masters_to_pin(&pinned, &fixture.desired, &fixture.observed);
+    assert_eq!(refused, Err(MasterChangeError::OnlyMember { node: name("masters-1") }));
     let three = to_replace(&small(1), &["masters-1"]);
     let pinned = (1..=3).map(|n| name(&format!("masters-{n}"))).collect();
     assert_eq!(masters_to_pin(&pinned, &three.desired, &three.observed), Ok(pinned.clone()));
-    // Where it is only to be written down who the members are, it stays until then.
+    // A master is not replaced until the member list is recorded.
     let mut unknown = three.clone();
     unknown.desired.state.edit_members(std::collections::BTreeMap::clear);
     assert_eq!(masters_to_pin(&pinned, &unknown.desired, &unknown.observed), Ok(pinned.clone()));
-    assert_eq!(unknown.gate("replacement of masters-1"), Some(Gate::Turn));
+    assert_eq!(unknown.condition("replacement of masters-1"), Some(Condition::Turn));
     assert!(!unknown.steps().iter().any(|step| step.contains("machine/masters-1")), "{:?}", unknown.steps());
 }
 
@@ -209,75 +219,87 @@ fn the_only_master_is_not_replaced() {
 fn where_members_cannot_be_changed_no_master_is_replaced() {
     let mut fixed = small(1);
     fixed.stack.components.values_mut().for_each(|component| component.members = None);
-    let sketch = to_replace(&fixed, &["masters-1"]);
+    let fixture = to_replace(&fixed, &["masters-1"]);
     let pinned = (1..=3).map(|n| name(&format!("masters-{n}"))).collect();
-    let refused = masters_to_pin(&pinned, &sketch.desired, &sketch.observed);
-    assert_eq!(refused, Err(OtherMasters::Alone { node: name("masters-1") }));
-    let plan = sketch.plan();
-    let debt = plan.debt.iter().find(|debt| debt.subject.to_string() == "replacement of masters-1");
-    assert_eq!(debt.map(|debt| debt.area), Some(Area::Safety), "{:#?}", plan.debt);
-    assert!(!sketch.steps().iter().any(|step| step.contains("machine/masters-1")), "{:?}", sketch.steps());
+    let refused = masters_to_pin(&pinned, &fixture.desired, &fixture.observed);
+    assert_eq!(refused, Err(MasterChangeError::OnlyMember { node: name("masters-1") }));
+    let plan = fixture.plan();
+    let failure =
+        plan.failures.iter().find(|failure| failure.subject.to_string() == "replacement of masters-1");
+    assert_eq!(failure.map(|failure| failure.area), Some(FailureArea::Safety), "{:#?}", plan.failures);
+    assert!(!fixture.steps().iter().any(|step| step.contains("machine/masters-1")), "{:?}", fixture.steps());
 }
 
-/// Whose membership the plan changes.
-fn expelled(sketch: &Sketch) -> Option<String> {
-    sketch.plan().steps.into_iter().find_map(|step| match step.action {
-        Action::Charter { charter, .. } => charter.change.map(|change| change.node.to_string()),
+/// The node whose membership the plan changes.
+fn member_to_remove(fixture: &PlanFixture) -> Option<String> {
+    fixture.plan().steps.into_iter().find_map(|step| match step.action {
+        Action::SetMembers { member_list, .. } => member_list.change.map(|change| change.node.to_string()),
         _ => None,
     })
 }
 
 #[test]
-fn a_master_that_is_seen_nowhere_is_not_taken_for_dead_while_any_site_is_hidden() {
-    let mut sketch = Sketch::whole(&small(1));
-    sketch.observed.resources.remove(&machine("masters-3"));
-    sketch.observed.nodes.remove(&name("masters-3"));
-    sketch.observed.blind.push(Blind { site: elsewhere(), kind: None, reason: "asleep".to_owned() });
-    assert_eq!(expelled(&sketch), None);
-    sketch.observed.blind.clear();
-    assert_eq!(expelled(&sketch), Some("masters-3".to_owned()), "{:#?}", sketch.plan().blocked);
+fn missing_master_is_not_treated_as_dead_while_any_site_is_unobserved() {
+    let mut fixture = PlanFixture::converged(&small(1));
+    fixture.observed.resources.remove(&machine("masters-3"));
+    fixture.observed.nodes.remove(&name("masters-3"));
+    fixture.observed.unobserved.push(UnobservedSite {
+        site: elsewhere(),
+        kind: None,
+        reason: "asleep".to_owned(),
+    });
+    assert_eq!(member_to_remove(&fixture), None);
+    fixture.observed.unobserved.clear();
+    assert_eq!(member_to_remove(&fixture), Some("masters-3".to_owned()), "{:#?}", fixture.plan().blocked);
 }
 
 #[test]
-fn of_masters_that_go_one_that_is_not_well_goes_first() {
+fn unhealthy_master_is_replaced_first() {
     let nodes = ["masters-1", "masters-2", "masters-3"];
-    let mut sketch = to_replace(&small(1), &nodes);
-    let checked = |sketch: &mut Sketch| {
+    let mut fixture = to_replace(&small(1), &nodes);
+    let checked = |fixture: &mut PlanFixture| {
         for node in nodes {
-            sketch.says(node, |status| {
+            fixture.edit_status(node, |status| {
                 let at = status.at;
                 let checks = status.components.values_mut().flat_map(|c| c.checks.values_mut());
                 checks.for_each(|check| check.at = at.plus(1));
             });
         }
     };
-    checked(&mut sketch);
-    assert_eq!(expelled(&sketch), Some("masters-3".to_owned()), "{:#?}", sketch.plan().blocked);
-    sketch.phase("masters-1", "store", Phase::Failing);
-    sketch.phase("masters-1", "pool", Phase::Failing);
-    assert_eq!(expelled(&sketch), Some("masters-1".to_owned()), "{:#?}", sketch.plan().blocked);
+    checked(&mut fixture);
+    assert_eq!(member_to_remove(&fixture), Some("masters-3".to_owned()), "{:#?}", fixture.plan().blocked);
+    fixture.set_phase("masters-1", "store", Phase::Failing);
+    fixture.set_phase("masters-1", "pool", Phase::Failing);
+    assert_eq!(member_to_remove(&fixture), Some("masters-1".to_owned()), "{:#?}", fixture.plan().blocked);
 }
 
 #[test]
-fn an_expulsion_counts_as_one_master_away() {
-    let proof = |cluster: &Cluster| {
-        let sketch = to_replace(cluster, &["masters-1"]);
-        let mut rounds = forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
+fn member_removal_counts_as_one_master_down() {
+    let check_replacement = |cluster: &Cluster| {
+        let fixture = to_replace(cluster, &["masters-1"]);
+        let mut rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
         assert_eq!(rounds.progress, Progress::Converged, "{:#?}", rounds.rounds.last());
-        // Of the first expulsion alone, whatever else changes with it.
-        let expels = |step: &Step| step.reason.to_string().contains("is asked to expel");
-        rounds.rounds.retain(|round| round.steps.iter().any(expels));
+        // Keep only the first member removal.
+        let removes_member = |step: &Step| {
+            matches!(step.reason, castrum_planner::plan::StepReason::MemberChangeRequested { .. })
+                && step.reason.to_string().contains("will remove")
+        };
+        rounds.rounds.retain(|round| round.steps.iter().any(removes_member));
         rounds.rounds.truncate(1);
-        rounds.rounds[0].steps.retain(expels);
-        prove(&sketch.desired, &sketch.observed, &rounds, &[], sketch.now)
+        rounds.rounds[0].steps.retain(removes_member);
+        check_disruption(&fixture.desired, &fixture.observed, &rounds, &[], fixture.now)
     };
-    let few = proof(&small(1));
-    assert!(few.holds() && few.notices.iter().any(|notice| notice.rule == Rule::OneMoreFailure), "{few:#?}");
+    let few = check_replacement(&small(1));
+    assert!(
+        few.is_safe() && few.warnings.iter().any(|warning| warning.rule == AvailabilityRule::OneMoreFailure),
+        "{few:#?}"
+    );
     let mut five = small(1);
     five.blueprint.groups.get_mut("masters").expect("a group").count = 5;
-    let five = proof(&five);
+    let five = check_replacement(&five);
     assert!(
-        five.holds() && !five.notices.iter().any(|notice| notice.rule == Rule::OneMoreFailure),
+        five.is_safe()
+            && !five.warnings.iter().any(|warning| warning.rule == AvailabilityRule::OneMoreFailure),
         "{five:#?}"
     );
 }
@@ -295,26 +317,26 @@ fn moved(mut cluster: Cluster, group: &str) -> Cluster {
 }
 
 #[test]
-fn a_group_that_moves_to_another_site_leaves_the_former_a_few_at_a_time() {
+fn group_moves_to_another_site_in_batches() {
     for (group, nodes) in [("agents", 4), ("masters", 3)] {
-        let mut sketch = Sketch::whole(&cluster(4, 2));
-        let lock = |sketch: &Sketch, cluster: &Cluster| {
+        let mut fixture = PlanFixture::converged(&cluster(4, 2));
+        let lock = |fixture: &PlanFixture, cluster: &Cluster| {
             let mut lock = cluster.lock.clone();
-            lock.state.copy_membership(&sketch.desired.state);
+            lock.state.copy_membership(&fixture.desired.state);
             lock
         };
         let cluster = moved(cluster(4, 2), group);
-        sketch.desired = cluster.desired_with(&lock(&sketch, &cluster));
+        fixture.desired = cluster.desired_with(&lock(&fixture, &cluster));
         let first = format!("{group}-1");
         assert!(
-            !sketch.steps().iter().any(|step| step.starts_with("ensure there/machine")),
+            !fixture.steps().iter().any(|step| step.starts_with("ensure there/machine")),
             "{:?}",
-            sketch.steps()
+            fixture.steps()
         );
-        let rounds = forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
+        let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
         assert_eq!(rounds.progress, Progress::Converged, "{group}: {:#?}", rounds.rounds.last());
-        let proof = prove(&sketch.desired, &sketch.observed, &rounds, &[], sketch.now);
-        assert!(proof.holds(), "{group}: {:#?}", proof.breaches);
+        let report = check_disruption(&fixture.desired, &fixture.observed, &rounds, &[], fixture.now);
+        assert!(report.is_safe(), "{group}: {:#?}", report.violations);
         let steps: Vec<Vec<String>> = rounds
             .rounds
             .iter()
@@ -322,18 +344,18 @@ fn a_group_that_moves_to_another_site_leaves_the_former_a_few_at_a_time() {
             .collect();
         let at = |id: &str| steps.iter().position(|round| round.iter().any(|step| step == id));
         for n in 1..=nodes {
-            let (gone, made) =
+            let (gone, created) =
                 (format!("remove here/machine/{group}-{n}"), format!("ensure there/machine/{group}-{n}"));
-            assert!(at(&gone).expect("removed") < at(&made).expect("made"), "{group}-{n}: {steps:#?}");
+            assert!(at(&gone).expect("removed") < at(&created).expect("created"), "{group}-{n}: {steps:#?}");
         }
         let most =
             steps.iter().map(|round| round.iter().filter(|id| id.starts_with("remove here/m")).count()).max();
         assert!(most <= Some(2), "{steps:#?}");
-        // What is there already is not seen off for the one that it was.
-        let mut both = sketch.clone();
-        let mut seen = both.observed.resources[&machine(&first)].clone();
-        seen.path.site = elsewhere();
-        both.observed.saw(seen);
+        // A node that already has its new machine is not cordoned because of the old one.
+        let mut both = fixture.clone();
+        let mut new_machine = both.observed.resources[&machine(&first)].clone();
+        new_machine.path.site = elsewhere();
+        both.observed.record_resource(new_machine);
         let steps = both.steps();
         assert!(!steps.iter().any(|step| step.contains(&format!("cordon {first}"))), "{steps:?}");
     }
@@ -342,257 +364,277 @@ fn a_group_that_moves_to_another_site_leaves_the_former_a_few_at_a_time() {
 #[test]
 fn groups_move_to_another_site_in_one_apply_while_others_of_them_serve() {
     on_sim(async {
-        let mut rig = Rig::new(cluster(4, 2), busy());
-        rig.apply().await.expect("rendered");
-        rig.world.record();
-        rig.cluster = moved(moved(cluster(4, 2), "agents"), "edges");
-        let (mut engine, _, _canceller) = rig.engine();
-        let there = Sim::with(&rig.world, elsewhere(), busy()).expect("a world without a file");
+        let mut harness = Harness::new(cluster(4, 2), busy());
+        harness.apply().await.expect("rendered");
+        harness.world.record();
+        harness.cluster = moved(moved(cluster(4, 2), "agents"), "edges");
+        let (mut engine, _, _canceller) = harness.engine();
+        let there = Sim::with(&harness.world, elsewhere(), busy()).expect("a world without a file");
         engine.sites.0.insert(elsewhere(), std::sync::Arc::new(there));
-        let outcome = engine.converge(rig.desired()).await.expect("rendered");
+        let outcome = engine.converge(harness.desired()).await.expect("rendered");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-        assert_whole(&rig);
+        assert_converged(&harness);
         let agents = ["agents-1", "agents-2", "agents-3", "agents-4"];
-        assert_eq!(fewest_serving(&rig, Role::Agent, (&agents, &agents)), 3);
+        assert_eq!(min_serving_nodes(&harness, Role::Agent, (&agents, &agents)), 3);
         let edges = ["edges-1", "edges-2", "edges-3"];
-        assert_eq!(fewest_serving(&rig, Role::PublicAgent, (&edges, &edges)), 2);
+        assert_eq!(min_serving_nodes(&harness, Role::PublicAgent, (&edges, &edges)), 2);
     });
 }
 
-/// Declares other roles for groups, and writes down what follows for their machines, as an apply does that begins.
-fn turn(rig: &mut Rig, observed: &Observed, roles: [(&str, Role); 2]) {
+/// Changes the roles of groups and records the resulting replacements, as `apply` does at its start.
+fn change_roles(harness: &mut Harness, observed: &Observed, roles: [(&str, Role); 2]) {
     let none = BTreeMap::new();
-    let before = machines(&rig.cluster.blueprint, &none);
-    rig.project.apply(StateChange::SetAppliedMachines(before));
+    let before = machine_configs(&harness.cluster.blueprint, &none);
+    harness.project.apply(StateChange::SetAppliedMachines(before));
     for (group, role) in roles {
-        rig.cluster.blueprint.groups.get_mut(group).expect("a group").role = role;
+        harness.cluster.blueprint.groups.get_mut(group).expect("a group").role = role;
     }
-    let remade = Remade::of(&rig.project.lock(), machines(&rig.cluster.blueprint, &none), &none);
-    let desired = rig.desired();
-    rig.project.change(|lock| remade.take_in(&mut lock.state, &desired, observed));
+    let replacements =
+        MachineDiff::new(&harness.project.lock(), machine_configs(&harness.cluster.blueprint, &none), &none);
+    let desired = harness.desired();
+    harness.project.change(|lock| replacements.record(&mut lock.state, &desired, observed));
 }
 
-const TURNED: [(&str, Role); 2] = [("agents", Role::PublicAgent), ("edges", Role::Agent)];
+const SWAPPED_ROLES: [(&str, Role); 2] = [("agents", Role::PublicAgent), ("edges", Role::Agent)];
 
 #[test]
-fn agents_get_other_machines_for_another_role_and_somebody_serves_in_each_meanwhile() {
+fn role_change_replaces_machines_while_each_role_keeps_serving() {
     for (count, public) in [(3, 2), (1, 1)] {
         on_sim(async {
-            let mut rig = Rig::new(small(count).group("edges", Role::PublicAgent, count), busy());
-            let (outcome, _) = rig.apply().await.expect("rendered");
-            let made = rig.world.audit().made;
-            rig.world.record();
-            turn(&mut rig, &outcome.observed, TURNED);
-            let rounds = forecast(&rig.desired(), &outcome.observed, rig.world.now()).expect("rendered");
+            let mut harness = Harness::new(small(count).group("edges", Role::PublicAgent, count), busy());
+            let (outcome, _) = harness.apply().await.expect("rendered");
+            let created = harness.world.audit().created;
+            harness.world.record();
+            change_roles(&mut harness, &outcome.observed, SWAPPED_ROLES);
+            let rounds =
+                forecast(&harness.desired(), &outcome.observed, harness.world.now()).expect("rendered");
             assert_eq!(rounds.progress, Progress::Converged, "{:#?}", rounds.rounds.last());
-            let proof = prove(&rig.desired(), &outcome.observed, &rounds, &[], rig.world.now());
-            assert!(proof.holds(), "{:#?}", proof.breaches);
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let report =
+                check_disruption(&harness.desired(), &outcome.observed, &rounds, &[], harness.world.now());
+            assert!(report.is_safe(), "{:#?}", report.violations);
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert_whole(&rig);
-            assert_eq!(rig.world.audit().made - made, u64::from(count) * 2, "each was made anew once");
-            let lock = rig.project.lock();
+            assert_converged(&harness);
+            assert_eq!(
+                harness.world.audit().created - created,
+                u64::from(count) * 2,
+                "each machine was re-created once"
+            );
+            let lock = harness.project.lock();
             assert!(
                 lock.state.replaced_nodes().is_empty() && lock.state.previous_roles().next().is_none(),
                 "{lock:#?}"
             );
             let (agents, edges) = (["agents-1", "agents-2", "agents-3"], ["edges-1", "edges-2", "edges-3"]);
             let (agents, edges) = (&agents[..count as usize], &edges[..count as usize]);
-            assert!(fewest_serving(&rig, Role::PublicAgent, (edges, agents)) >= public);
-            // The only private agent makes place for the public one.
-            assert!(fewest_serving(&rig, Role::Agent, (agents, edges)) >= usize::from(count > 1));
-            keep_their_role(&rig, agents);
+            assert!(min_serving_nodes(&harness, Role::PublicAgent, (edges, agents)) >= public);
+            // The only private agent must go down to become the public one.
+            assert!(min_serving_nodes(&harness, Role::Agent, (agents, edges)) >= usize::from(count > 1));
+            assert_old_machines_keep_their_role(&harness, agents);
         });
     }
 }
 
-/// Nobody was told to carry what only another role carries before its next machine was there.
-fn keep_their_role(rig: &Rig, nodes: &[&str]) {
+/// Asserts that no old machine received a component of its new role.
+fn assert_old_machines_keep_their_role(harness: &Harness, nodes: &[&str]) {
     for node in nodes {
-        let its = rig.world.happenings().into_iter().filter(|happening| happening.node.as_str() == *node);
-        let before = its.take_while(|happening| happening.what != Happened::Off);
-        let told = before.filter_map(|happening| match happening.what {
-            Happened::Published(_, components) => Some(components),
+        let node_events = harness.world.events().into_iter().filter(|event| event.node.as_str() == *node);
+        let before = node_events.take_while(|event| event.kind != SimEventKind::PoweredOff);
+        let published = before.filter_map(|event| match event.kind {
+            SimEventKind::Published(_, components) => Some(components),
             _ => None,
         });
-        assert!(told.flatten().all(|component| component.as_str() != "edge"), "{node}");
+        assert!(published.flatten().all(|component| component.as_str() != "edge"), "{node}");
     }
 }
 
 #[test]
-fn a_change_of_roles_that_is_stopped_at_any_moment_is_finished_or_taken_back() {
+fn interrupted_role_change_can_be_finished_or_reverted() {
     for after in (0..60_000).step_by(4_000) {
         on_sim(async {
-            let mut rig = Rig::new(small(1), busy());
-            let (outcome, _) = rig.apply().await.expect("rendered");
-            let made = rig.world.audit().made;
-            turn(&mut rig, &outcome.observed, TURNED);
-            rig.apply_stopped_after(after).await;
+            let mut harness = Harness::new(small(1), busy());
+            let (outcome, _) = harness.apply().await.expect("rendered");
+            let created = harness.world.audit().created;
+            change_roles(&mut harness, &outcome.observed, SWAPPED_ROLES);
+            harness.apply_stopped_after(after).await;
             let back = after % 8_000 == 0;
             if back {
-                let (engine, ..) = rig.engine();
-                let observed = engine.observe(&rig.desired()).await;
-                turn(&mut rig, &observed, [("agents", Role::Agent), ("edges", Role::PublicAgent)]);
+                let (engine, ..) = harness.engine();
+                let observed = engine.observe(&harness.desired()).await;
+                change_roles(
+                    &mut harness,
+                    &observed,
+                    [("agents", Role::Agent), ("edges", Role::PublicAgent)],
+                );
             }
-            let (outcome, _) = rig.apply().await.expect("rendered");
+            let (outcome, _) = harness.apply().await.expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{after} {:#?}", outcome.plan);
-            assert_whole(&rig);
-            let made = rig.world.audit().made - made;
-            assert!(if back { made <= 4 } else { made == 2 }, "{after}: {made}");
+            assert_converged(&harness);
+            let created = harness.world.audit().created - created;
+            assert!(if back { created <= 4 } else { created == 2 }, "{after}: {created}");
         });
     }
 }
 
 #[test]
-fn no_machine_is_made_elsewhere_while_the_former_may_only_be_hidden() {
-    let mut sketch = Sketch::whole(&cluster(2, 1));
-    sketch.desired = moved(cluster(2, 1), "agents").desired_with(&{
+fn moved_machine_is_not_created_while_its_old_site_is_unobserved() {
+    let mut fixture = PlanFixture::converged(&cluster(2, 1));
+    fixture.desired = moved(cluster(2, 1), "agents").desired_with(&{
         let mut lock = cluster(2, 1).lock;
-        lock.state.copy_membership(&sketch.desired.state);
+        lock.state.copy_membership(&fixture.desired.state);
         lock
     });
     let network: ResourcePath = "here/network/nodes".parse().expect("a path");
-    let mut seen = sketch.observed.resources[&network].clone();
-    seen.path.site = elsewhere();
-    sketch.observed.saw(seen);
-    sketch.observed.resources.retain(|path, _| path.name != "agents-1");
-    sketch.observed.blind.push(Blind {
+    let mut new_network = fixture.observed.resources[&network].clone();
+    new_network.path.site = elsewhere();
+    fixture.observed.record_resource(new_network);
+    fixture.observed.resources.retain(|path, _| path.name != "agents-1");
+    fixture.observed.unobserved.push(UnobservedSite {
         site: SITE.parse().expect("a name"),
         kind: None,
         reason: "asleep".to_owned(),
     });
     assert!(
-        !sketch.steps().iter().any(|step| step == "ensure there/machine/agents-1"),
+        !fixture.steps().iter().any(|step| step == "ensure there/machine/agents-1"),
         "{:?}",
-        sketch.steps()
+        fixture.steps()
     );
     assert_eq!(
-        sketch.gate("there/machine/agents-1"),
-        Some(Gate::Site { site: SITE.parse().expect("a name") })
+        fixture.condition("there/machine/agents-1"),
+        Some(Condition::Site { site: SITE.parse().expect("a name") })
     );
-    assert!(sketch.plan().blocked.iter().all(|wait| wait.gate != Gate::Site { site: elsewhere() }));
-    // However long it was silent.
-    let silence = u64::from(sketch.desired.limits.silence_seconds) * 1000;
-    sketch.now = sketch.now.plus(silence + 1_000);
     assert!(
-        !sketch.steps().iter().any(|step| step == "ensure there/machine/agents-1"),
-        "{:?}",
-        sketch.steps()
+        fixture.plan().blocked.iter().all(|wait| wait.condition != Condition::Site { site: elsewhere() })
     );
-    sketch.observed.blind.clear();
+    // This holds even after the heartbeat timeout.
+    let timeout_ms = u64::from(fixture.desired.limits.heartbeat_seconds) * 1000;
+    fixture.now = fixture.now.plus(timeout_ms + 1_000);
     assert!(
-        sketch.steps().iter().any(|step| step == "ensure there/machine/agents-1"),
+        !fixture.steps().iter().any(|step| step == "ensure there/machine/agents-1"),
         "{:?}",
-        sketch.steps()
+        fixture.steps()
+    );
+    fixture.observed.unobserved.clear();
+    assert!(
+        fixture.steps().iter().any(|step| step == "ensure there/machine/agents-1"),
+        "{:?}",
+        fixture.steps()
     );
 }
 
 #[test]
-fn what_is_written_down_of_machines_is_held_against_what_is_seen() {
+fn recorded_machine_specs_are_compared_with_observed_machines() {
     let cluster = small(3);
-    let mut sketch = Sketch::whole(&cluster);
-    let fixed = [Property::Cpus].into();
-    let abilities = [(SITE.parse().expect("a name"), Abilities { fixed, ..Abilities::default() })].into();
+    let mut fixture = PlanFixture::converged(&cluster);
+    let fixed = [MachineProperty::Cpus].into();
+    let capabilities =
+        [(SITE.parse().expect("a name"), Capabilities { immutable: fixed, ..Capabilities::default() })]
+            .into();
     let group: GroupName = "agents".parse().expect("a name");
-    let (wanted, mut other) =
-        (machines(&cluster.blueprint, &abilities), machines(&cluster.blueprint, &abilities));
+    let (specs, mut other) = (
+        machine_configs(&cluster.blueprint, &capabilities),
+        machine_configs(&cluster.blueprint, &capabilities),
+    );
     other.get_mut(&group).expect("agents").cpus += 2;
-    // Somebody has wanted other machines, one was made so, and now it is as it was before.
-    sketch.observed.resources.get_mut(&machine("agents-2")).expect("there").spec = Some(Digest::of(b"other"));
+    // The operator changed the size, one machine was replaced, and the change was then reverted.
+    fixture.observed.resources.get_mut(&machine("agents-2")).expect("there").spec =
+        Some(Digest::of(b"other"));
     let mut begun = cluster.lock.clone();
     begun.state.apply(StateChange::SetAppliedMachines(other));
     begun.state.mark_for_replacement([name("agents-1")]);
-    let remade = Remade::of(&begun, wanted.clone(), &abilities);
+    let replacements = MachineDiff::new(&begun, specs.clone(), &capabilities);
     let mut lock = begun.clone();
-    remade.take_in(&mut lock.state, &sketch.desired, &sketch.observed);
+    replacements.record(&mut lock.state, &fixture.desired, &fixture.observed);
     assert_eq!(
         (lock.state.replaced_nodes(), lock.state.applied_machines()),
-        ([&name("agents-2")].into(), &wanted)
+        ([&name("agents-2")].into(), &specs)
     );
     assert_eq!(
-        remade.changes(&lock.state)[0].nodes,
+        replacements.changes(&lock.state)[0].nodes,
         [name("agents-2")].into(),
-        "who is as wanted is not told of"
+        "machines that match the blueprint are not listed"
     );
-    // Who was named goes whatever its machine was made as; who was not stays, and nothing of it is left.
+    // An explicitly requested replacement happens regardless of the machine's spec. Other needless
+    // replacements are cancelled.
     let mut named = begun.state.clone();
     named.apply(StateChange::BeginReplacement(name("agents-1")));
     named.request_replacement(&name("agents-3"));
     let nodes = [name("agents-1"), name("agents-2"), name("agents-3")];
-    replace_others(&mut named, &sketch.desired, &sketch.observed, &nodes);
+    update_replacement_marks(&mut named, &fixture.desired, &fixture.observed, &nodes);
     let pending = |requested| NodeLifecycle::ReplacementPending {
         requested,
         previous_role: None,
         decommissioned_at: None,
     };
-    let cancelled = NodeLifecycle::Decommissioning { since: sketch.observed.taken_at };
+    let cancelled = NodeLifecycle::Decommissioning { since: fixture.observed.taken_at };
     assert_eq!(
         *named.lifecycles(),
         nodes.into_iter().zip([cancelled, pending(false), pending(true)]).collect()
     );
-    // Of machines of which nothing was written down, nothing is before they are as wanted.
-    let unknown = Remade::of(&cluster.lock, wanted.clone(), &abilities);
+    // A group without a recorded spec gets one only once its machines match the blueprint.
+    let unknown = MachineDiff::new(&cluster.lock, specs.clone(), &capabilities);
     let mut lock = cluster.lock.clone();
-    unknown.take_in(&mut lock.state, &sketch.desired, &sketch.observed);
+    unknown.record(&mut lock.state, &fixture.desired, &fixture.observed);
     assert!(
         !lock.state.applied_machines().contains_key(&group)
-            && lock.state.applied_machines().len() == wanted.len() - 1
+            && lock.state.applied_machines().len() == specs.len() - 1
     );
     assert!(lock.state.replaced_nodes().is_empty());
-    // What cannot be seen is found out later.
+    // Nothing is recorded while the site is unobserved.
     let mut lock = begun.clone();
-    sketch.observed.blind.push(Blind {
+    fixture.observed.unobserved.push(UnobservedSite {
         site: SITE.parse().expect("a name"),
         kind: None,
         reason: "asleep".to_owned(),
     });
-    sketch.observed.resources.clear();
-    remade.take_in(&mut lock.state, &sketch.desired, &sketch.observed);
+    fixture.observed.resources.clear();
+    replacements.record(&mut lock.state, &fixture.desired, &fixture.observed);
     assert_eq!(lock, begun);
 }
 
 #[test]
-fn what_a_machine_that_moves_uses_stays_until_it_is_gone() {
+fn volumes_of_a_moving_machine_are_removed_after_the_machine() {
     let before = cluster(2, 1).cloud();
-    let mut sketch = Sketch::whole(&before);
+    let mut fixture = PlanFixture::converged(&before);
     let after = moved(before.clone(), "agents");
     let mut lock = after.lock.clone();
-    lock.state.copy_membership(&sketch.desired.state);
-    sketch.desired = after.desired_with(&lock);
+    lock.state.copy_membership(&fixture.desired.state);
+    fixture.desired = after.desired_with(&lock);
     let is_volume = |path: &ResourcePath| path.kind == ResourceKind::Volume && path.site.as_str() == SITE;
-    assert!(sketch.observed.resources.keys().any(is_volume));
-    let rounds = forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered").rounds;
+    assert!(fixture.observed.resources.keys().any(is_volume));
+    let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered").rounds;
     let at = |id: &str| {
         rounds.iter().position(|round| round.steps.iter().any(|step| step.id.to_string().starts_with(id)))
     };
-    let machines = (1..=2).map(|n| at(&format!("remove here/machine/agents-{n}")).expect("it goes"));
+    let machines =
+        (1..=2).map(|n| at(&format!("remove here/machine/agents-{n}")).expect("the machine is deleted"));
     assert!(at("remove here/volume") > machines.max(), "{rounds:#?}");
 }
 
 #[test]
-fn the_last_public_agent_that_serves_is_not_replaced_while_another_is_away() {
-    let two = small(1).group("edges", Role::PublicAgent, 2).limits(|limits| limits.public_minimum = Some(0));
-    let mut sketch = to_replace(&two, &["edges-2"]);
-    let stays = sketch.observed.nodes.get_mut(&name("edges-1")).expect("known");
-    stays.well.as_mut().expect("it is well").since = Timestamp(0);
-    assert!(sketch.steps().contains(&"cordon edges-2".to_owned()), "{:?}", sketch.steps());
-    let seen = sketch.observed.resources.get_mut(&machine("edges-1")).expect("there");
-    seen.machine.as_mut().expect("a machine").power = PowerState::Paused;
-    assert!(!sketch.steps().contains(&"cordon edges-2".to_owned()), "{:?}", sketch.steps());
-    assert!(sketch.waits("replacement of edges-2").contains("1 public agents to serve"));
+fn last_serving_public_agent_is_not_replaced() {
+    let two = small(1).group("edges", Role::PublicAgent, 2).limits(|limits| limits.min_available = Some(0));
+    let mut fixture = to_replace(&two, &["edges-2"]);
+    let stays = fixture.observed.nodes.get_mut(&name("edges-1")).expect("known");
+    stays.healthy_period.as_mut().expect("the node is healthy").since = Timestamp(0);
+    assert!(fixture.steps().contains(&"cordon edges-2".to_owned()), "{:?}", fixture.steps());
+    let observed_resource = fixture.observed.resources.get_mut(&machine("edges-1")).expect("there");
+    observed_resource.machine.as_mut().expect("a machine").power = PowerState::Paused;
+    assert!(!fixture.steps().contains(&"cordon edges-2".to_owned()), "{:?}", fixture.steps());
+    assert!(fixture.waits_for("replacement of edges-2").contains("1 other public agents to be available"));
 }
 
 #[test]
-fn groups_of_one_node_get_other_machines_too() {
+fn single_node_groups_can_be_replaced() {
     for cluster in [small(1), small(2), small(1).cloud(), small(2).cloud()] {
         on_sim(async {
-            let rig = Rig::new(cluster.clone(), Settings::default());
-            rig.apply().await.expect("rendered").0.progress.expect("ended");
-            replace(&rig, rig.desired().nodes.keys().cloned().collect::<Vec<_>>());
-            let ended = tokio::time::timeout(std::time::Duration::from_hours(2), rig.apply()).await;
+            let harness = Harness::new(cluster.clone(), Settings::default());
+            harness.apply().await.expect("rendered").0.progress.expect("ended");
+            replace(&harness, harness.desired().nodes.keys().cloned().collect::<Vec<_>>());
+            let ended = tokio::time::timeout(std::time::Duration::from_hours(2), harness.apply()).await;
             let (outcome, _) = ended.expect("it ends").expect("rendered");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert!(rig.project.lock().state.replaced_nodes().is_empty());
+            assert!(harness.project.lock().state.replaced_nodes().is_empty());
         });
     }
 }

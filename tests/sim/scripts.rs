@@ -1,4 +1,4 @@
-//! Scripts of the stack `swarm` where something happens at the wrong moment, which a real engine does once in a thousand times.
+//! Runs the scripts of the `swarm` stack through race conditions that are rare with a real Docker engine.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use castrum_config::stacks;
 
-/// A script of the stack that has no holes, with what the node has of the swarm in the folder `swarm`.
+/// Loads a script that has no template variables, and points it at the local directory `swarm`.
 fn script(path: &str) -> String {
     let files = stacks::files("swarm").expect("the stack");
     let text = files.get(path).expect("the script");
@@ -19,18 +19,18 @@ fn run(dir: &Path, script: &str) -> Output {
     command.output().expect("`sh` starts")
 }
 
-/// Writes a line to each of two files, one after the other, for as long as it lives.
-struct Engine(Child);
+/// A fake Docker engine that keeps appending a line to two files in turn.
+struct FakeEngine(Child);
 
-impl Engine {
+impl FakeEngine {
     fn start(dir: &Path) -> Self {
-        fs::create_dir(dir.join("swarm")).expect("a folder");
+        fs::create_dir(dir.join("swarm")).expect("a directory");
         let writes = "while :; do echo >>swarm/first; echo >>swarm/second; done";
         Self(Command::new("sh").args(["-c", writes]).current_dir(dir).spawn().expect("`sh` starts"))
     }
 }
 
-impl Drop for Engine {
+impl Drop for FakeEngine {
     fn drop(&mut self) {
         self.0.kill().expect("a child of ours");
         self.0.wait().expect("a child of ours");
@@ -38,10 +38,10 @@ impl Drop for Engine {
 }
 
 #[test]
-fn what_is_copied_of_an_engine_that_went_on_meanwhile_is_no_copy() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let engine = Engine::start(dir.path());
-    let still = script("swarm/still.sh.hbs");
+fn copy_is_rejected_if_the_engine_resumed_during_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = FakeEngine::start(dir.path());
+    let still = script("swarm/consistent-copy.sh.hbs");
     let script = format!(
         "{still}
 systemctl() {{ echo {}; }}
@@ -49,9 +49,9 @@ copy() {{
   cp swarm/first first; [ ! -e late ] || {{ rm late; kill -CONT $engine; sleep 0.1; }}; cp swarm/second second
 }}
 touch late
-still copy 5 && exit 7
+consistent_copy copy 5 && exit 7
 for try in $(seq 20); do
-  still copy 5
+  consistent_copy copy 5
   ahead=$(($(wc -l <first) - $(wc -l <second)))
   [ $ahead = 0 ] || [ $ahead = 1 ] || exit 8
 done
@@ -64,15 +64,17 @@ exit 9",
     assert!(ran.status.success(), "{ran:?}");
 }
 
-/// Files come and go in the folder of an engine that runs, and others write to the swarm.
+/// A running engine creates and deletes files, and other clients write to the swarm.
 #[test]
-fn a_copy_that_fails_is_tried_again_and_never_taken() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let take = script("swarm/take.sh.hbs");
-    let (head, rest) = take.split_once("{{> swarm/still.sh.hbs}}\n").expect("what it is made of");
+fn failed_copy_is_retried_and_never_used_as_the_snapshot() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let take = script("swarm/snapshot.sh.hbs");
+    let (head, rest) = take
+        .split_once("{{> swarm/consistent-copy.sh.hbs}}\n")
+        .expect("the script includes `consistent-copy.sh.hbs`");
     let head = head.lines().filter(|line| !line.starts_with("{{>")).collect::<Vec<_>>().join("\n");
-    // Each of these fails at its first time, as where something went meanwhile.
-    let world = r#"
+    // Each stub fails on its first call, as if a file had disappeared.
+    let stubs = r#"
 once() { [ -e "$1" ] || { touch "$1"; echo "$1: it went meanwhile" >&2; return 1; }; }
 docker() {
   case "$*" in
@@ -82,19 +84,19 @@ docker() {
   esac
 }
 copy() { rm -rf "$1"; mkdir -p "$1/raft"; echo half >"$1/raft/log"; once copied || return; cp version "$1/raft/log"; }
-still() { once stood && copy "$1"; }
+consistent_copy() { once stood && copy "$1"; }
 content() { echo content; }
 sleep() { :; }
 "#;
-    let ran = run(dir.path(), &format!("{head}\n{world}\n{rest}"));
+    let ran = run(dir.path(), &format!("{head}\n{stubs}\n{rest}"));
     assert!(ran.status.success() && ran.stdout == b"content\n", "{ran:?}");
     let taken = run(dir.path(), "tar --extract --gzip --to-stdout --file snapshot ./raft/log | wc -l");
     assert_eq!(String::from_utf8_lossy(&taken.stdout).trim(), "2", "{taken:?}");
 }
 
 #[test]
-fn what_goes_between_the_list_and_the_look_at_it_is_no_failure() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn service_deleted_between_list_and_inspect_is_not_an_error() {
+    let dir = tempfile::tempdir().expect("a directory");
     let docker = r#"
 docker() {
   case "$*" in
@@ -107,7 +109,10 @@ docker() {
 printf 'stays\ngone\n' >listed
 content"#;
     let ran = run(dir.path(), &format!("{}{docker}", script("swarm/content.sh.hbs")));
-    let said = String::from_utf8_lossy(&ran.stdout);
-    assert!(ran.status.success() && said.contains("\"services\":1,"), "{ran:?}");
-    assert_eq!(fs::read_to_string(dir.path().join("services")).expect("looked at"), "stays\n");
+    let stdout = String::from_utf8_lossy(&ran.stdout);
+    assert!(ran.status.success() && stdout.contains("\"services\":1,"), "{ran:?}");
+    assert_eq!(
+        fs::read_to_string(dir.path().join("services")).expect("the services were inspected"),
+        "stays\n"
+    );
 }

@@ -1,128 +1,135 @@
-//! Groups of few nodes: the last one that serves is changed once another of them serves, which may have to be made first.
+//! Small groups: the last serving node is changed only once another node serves, which may have to be created
+//! first.
 
 use castrum_config::blueprint::Limits;
 use castrum_model::names::{Digest, ResourceKind, Role};
-use castrum_model::resource::Blind;
+use castrum_model::resource::UnobservedSite;
 use castrum_model::status::Phase;
 use castrum_planner::forecast::forecast;
 use castrum_planner::plan::{Plan, Progress};
-use castrum_planner::safety::prove;
+use castrum_planner::safety::check_disruption;
 use castrum_tests::cluster::{Cluster, site};
-use castrum_tests::fixture::{Sketch, machine, name};
+use castrum_tests::fixture::{PlanFixture, machine, name};
 use castrum_tests::state::{DesiredFixture as _, StateFixture as _};
 use serde_json::json;
 
-fn camp(agents: u32, edges: u32) -> Cluster {
+fn test_cluster(agents: u32, edges: u32) -> Cluster {
     Cluster::new(castrum_tests::stack::stack())
         .group("masters", Role::Master, 1)
         .group("agents", Role::Agent, agents)
         .group("edges", Role::PublicAgent, edges)
 }
 
-fn wanted(sketch: &mut Sketch, cluster: &Cluster) {
-    sketch.desired = cluster.desired().with_bootstrap_nodes(sketch.desired.state.bootstrap_nodes());
+fn set_desired(fixture: &mut PlanFixture, cluster: &Cluster) {
+    fixture.desired = cluster.desired().with_bootstrap_nodes(fixture.desired.state.bootstrap_nodes());
 }
 
-/// Everything is changed in the end, and at no moment the plan takes down what it could keep.
+/// Asserts that the preview converges without avoidable disruption.
 #[track_caller]
-fn assert_is_changed(sketch: &Sketch) {
-    let foreseen = forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
-    let proof = prove(&sketch.desired, &sketch.observed, &foreseen, &[], sketch.now);
-    assert!(proof.holds(), "{:#?}", proof.breaches);
-    assert_eq!(foreseen.progress, Progress::Converged, "{:#?}", foreseen.rounds.last());
+fn assert_converges_safely(fixture: &PlanFixture) {
+    let preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
+    let report = check_disruption(&fixture.desired, &fixture.observed, &preview, &[], fixture.now);
+    assert!(report.is_safe(), "{:#?}", report.violations);
+    assert_eq!(preview.progress, Progress::Converged, "{:#?}", preview.rounds.last());
 }
 
-/// Of two private agents both.
-fn behind() -> Sketch {
-    changed_but(&camp(2, 1), ["agents-1", "agents-2"])
+/// A cluster in which both private agents still need a change.
+fn both_agents_outdated() -> PlanFixture {
+    with_outdated_nodes(&test_cluster(2, 1), ["agents-1", "agents-2"])
 }
 
-/// A cluster in which these two are to be changed as all others were already.
-fn changed_but(cluster: &Cluster, behind: [&str; 2]) -> Sketch {
-    let mut sketch = Sketch::whole(cluster);
+/// A cluster in which only the two `outdated` nodes still need a change.
+fn with_outdated_nodes(cluster: &Cluster, outdated: [&str; 2]) -> PlanFixture {
+    let mut fixture = PlanFixture::converged(cluster);
     let before = Digest::of(b"before");
-    for node in behind {
-        sketch.says(node, |status| {
+    for node in outdated {
+        fixture.edit_status(node, |status| {
             status.components.get_mut("runtime").expect("it runs").applied = before.clone();
             status.content = Some(before.clone());
         });
-        let published = sketch.observed.nodes.get_mut(&name(node)).and_then(|seen| seen.published.as_mut());
+        let published = fixture
+            .observed
+            .nodes
+            .get_mut(&name(node))
+            .and_then(|observed_node| observed_node.published.as_mut());
         published.expect("it was given one").content = before.clone();
     }
-    sketch
+    fixture
 }
 
-/// Its machine is gone, and nobody has heard of it since.
-fn lose(sketch: &mut Sketch, node: &str) {
-    sketch.observed.gone(&machine(node));
-    sketch.observed.nodes.get_mut(&name(node)).expect("it was known").heard = None;
-}
-
-#[test]
-fn a_lost_machine_is_made_anew_before_the_other_one_is_changed() {
-    let mut sketch = behind();
-    assert_is_changed(&sketch);
-    lose(&mut sketch, "agents-1");
-    assert_is_changed(&sketch);
+/// Deletes the machine of a node and clears its heartbeat.
+fn lose(fixture: &mut PlanFixture, node: &str) {
+    fixture.observed.record_deletion(&machine(node));
+    fixture.observed.nodes.get_mut(&name(node)).expect("it was known").heartbeat = None;
 }
 
 #[test]
-fn the_other_one_is_changed_once_the_next_machine_of_a_replaced_node_serves() {
-    let mut sketch = behind();
-    sketch.desired.state.mark_for_replacement([name("agents-1")]);
-    assert_is_changed(&sketch);
-    lose(&mut sketch, "agents-1");
-    assert_is_changed(&sketch);
+fn lost_machine_is_recreated_before_its_peer_is_changed() {
+    let mut fixture = both_agents_outdated();
+    assert_converges_safely(&fixture);
+    lose(&mut fixture, "agents-1");
+    assert_converges_safely(&fixture);
+}
+
+#[test]
+fn peer_of_a_replaced_node_is_changed_once_the_replacement_serves() {
+    let mut fixture = both_agents_outdated();
+    fixture.desired.state.mark_for_replacement([name("agents-1")]);
+    assert_converges_safely(&fixture);
+    lose(&mut fixture, "agents-1");
+    assert_converges_safely(&fixture);
 }
 
 #[test]
 fn a_group_grows_before_the_only_node_that_it_had_is_changed() {
-    let mut public = Sketch::whole(&camp(1, 1));
-    wanted(&mut public, &camp(1, 2).set("edge", "page", json!("other")));
-    assert_is_changed(&public);
-    let mut private = Sketch::whole(&camp(1, 1));
-    wanted(&mut private, &camp(2, 1).set("runtime", "level", json!(2)));
-    assert_is_changed(&private);
+    let mut public = PlanFixture::converged(&test_cluster(1, 1));
+    set_desired(&mut public, &test_cluster(1, 2).set("edge", "page", json!("other")));
+    assert_converges_safely(&public);
+    let mut private = PlanFixture::converged(&test_cluster(1, 1));
+    set_desired(&mut private, &test_cluster(2, 1).set("runtime", "level", json!(2)));
+    assert_converges_safely(&private);
 }
 
 #[test]
-fn machines_that_their_place_does_not_show_are_counted_on_while_they_are_heard() {
-    let mut sketch = Sketch::whole(&camp(1, 3));
-    wanted(&mut sketch, &camp(1, 3).set("edge", "page", json!("other")));
-    let mut foreseen = forecast(&sketch.desired, &sketch.observed, sketch.now).expect("rendered");
+fn unobserved_machines_count_as_serving_while_they_send_heartbeats() {
+    let mut fixture = PlanFixture::converged(&test_cluster(1, 3));
+    set_desired(&mut fixture, &test_cluster(1, 3).set("edge", "page", json!("other")));
+    let mut preview = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("rendered");
     let kind = Some(ResourceKind::Machine);
-    sketch.observed.blind = vec![Blind { site: site(), kind, reason: "no answer".to_owned() }];
-    sketch.observed.resources.retain(|path, _| path.kind != ResourceKind::Machine);
-    let breaches =
-        |foreseen: &_| prove(&sketch.desired, &sketch.observed, foreseen, &[], sketch.now).breaches.len();
-    assert_eq!(breaches(&foreseen), 0);
-    // All at once, as nobody would plan it.
-    let steps = foreseen.rounds.drain(..).flat_map(|round| round.steps).collect();
-    foreseen.rounds = vec![Plan { steps, ..Plan::default() }];
-    assert_ne!(breaches(&foreseen), 0);
+    fixture.observed.unobserved =
+        vec![UnobservedSite { site: site(), kind, reason: "no response".to_owned() }];
+    fixture.observed.resources.retain(|path, _| path.kind != ResourceKind::Machine);
+    let violations = |preview: &_| {
+        check_disruption(&fixture.desired, &fixture.observed, preview, &[], fixture.now).violations.len()
+    };
+    assert_eq!(violations(&preview), 0);
+    // Merge all rounds into one, which the planner would never do.
+    let steps = preview.rounds.drain(..).flat_map(|round| round.steps).collect();
+    preview.rounds = vec![Plan { steps, ..Plan::default() }];
+    assert_ne!(violations(&preview), 0);
 }
 
 #[test]
-fn nobody_is_changed_while_the_one_that_is_being_given_its_change_may_still_fail() {
-    let limits = |limits: &mut Limits| (limits.agents_at_once, limits.canary_seconds) = (2, 0);
-    let mut sketch = changed_but(&camp(3, 1).limits(limits), ["agents-2", "agents-3"]);
-    assert_eq!(sketch.steps().len(), 1, "{:?}", sketch.steps());
-    sketch.observed.giving.insert(name("agents-3"));
-    assert_eq!(sketch.waits("change of agents-2"), "2 of agents to serve beside it");
+fn node_with_a_manifest_in_flight_counts_as_down() {
+    let limits = |limits: &mut Limits| (limits.max_unavailable, limits.min_ready_seconds) = (2, 0);
+    let mut fixture = with_outdated_nodes(&test_cluster(3, 1).limits(limits), ["agents-2", "agents-3"]);
+    assert_eq!(fixture.steps().len(), 1, "{:?}", fixture.steps());
+    fixture.observed.publishing.insert(name("agents-3"));
+    assert_eq!(fixture.waits_for("change of agents-2"), "2 other nodes of agents to be available");
 }
 
 #[test]
-fn nobody_leaves_for_another_machine_while_the_one_that_is_awaited_may_still_fail() {
-    let limits = |limits: &mut Limits| (limits.agents_at_once, limits.canary_seconds) = (2, 0);
-    let mut sketch = Sketch::whole(&camp(3, 1).limits(limits));
-    // Two have their next machine, which serves on the first of them.
-    sketch.desired.state.mark_for_replacement([name("agents-3")]);
+fn replacement_waits_while_an_earlier_replacement_is_unhealthy() {
+    let limits = |limits: &mut Limits| (limits.max_unavailable, limits.min_ready_seconds) = (2, 0);
+    let mut fixture = PlanFixture::converged(&test_cluster(3, 1).limits(limits));
+    // Two nodes already have their new machines, and only the first one will serve.
+    fixture.desired.state.mark_for_replacement([name("agents-3")]);
     for newer in ["agents-1", "agents-2"] {
-        let seen = sketch.observed.resources.get_mut(&machine(newer)).expect("it is there");
-        seen.machine.as_mut().expect("a machine").created_at = sketch.now;
+        let observed_resource = fixture.observed.resources.get_mut(&machine(newer)).expect("it is there");
+        observed_resource.machine.as_mut().expect("a machine").created_at = fixture.now;
     }
-    let whole = sketch.clone();
-    sketch.phase("agents-2", "runtime", Phase::Failing);
-    assert_eq!(sketch.waits("replacement of agents-3"), "2 of agents to serve beside it");
-    assert_eq!(whole.waits("replacement of agents-3"), "");
+    let converged = fixture.clone();
+    fixture.set_phase("agents-2", "runtime", Phase::Failing);
+    assert_eq!(fixture.waits_for("replacement of agents-3"), "2 other nodes of agents to be available");
+    assert_eq!(converged.waits_for("replacement of agents-3"), "");
 }

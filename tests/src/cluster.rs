@@ -1,12 +1,12 @@
-//! Clusters for tests: a blueprint in words of Rust, a stack, and a lock in which everything is pinned.
+//! Builds test clusters: a blueprint, a stack, and a lock file with everything pinned.
 
 use std::collections::BTreeMap;
 
-use castrum_config::blueprint::{Access, Blueprint, Group, Limits, PreflightChoice, Site, StackChoice};
+use castrum_config::blueprint::{Access, Blueprint, Group, Limits, PreflightConfig, Site, StackConfig};
 use castrum_config::stack::Stack;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, ResourceKind, Role, SiteName};
-use castrum_model::resource::{Abilities, Disk, Size};
+use castrum_model::resource::{Capabilities, Disk, Size};
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::lock::{Lock, LockedComponent};
 use serde_json::{Value, json};
@@ -22,10 +22,10 @@ pub struct Cluster {
     pub lock: Lock,
 }
 
-/// The site of every group, unless a test says otherwise.
+/// The default site of every group.
 pub const SITE: &str = "here";
 
-/// The setting of a simulated site that makes all that clouds make.
+/// The site setting that makes the simulator support all cloud resource kinds.
 const CLOUD: &str = "cloud";
 
 /// The name of the only site.
@@ -34,7 +34,7 @@ pub fn site() -> SiteName {
 }
 
 impl Cluster {
-    /// One without any group yet.
+    /// Creates a cluster without groups.
     pub fn new(stack: Stack) -> Self {
         let name = "demo".parse::<castrum_model::names::ClusterName>().expect("a name");
         let mut lock = Lock::new("0123456789ab".parse().expect("an id"), name.clone());
@@ -50,9 +50,9 @@ impl Cluster {
             name,
             sites: BTreeMap::from([(site(), sim)]),
             groups: BTreeMap::new(),
-            stack: StackChoice { name: stack.name.clone(), ..StackChoice::default() },
+            stack: StackConfig { name: stack.name.clone(), ..StackConfig::default() },
             checks: BTreeMap::new(),
-            preflight: PreflightChoice::default(),
+            preflight: PreflightConfig::default(),
             limits: Limits::default(),
             access: Access::default(),
             state: None,
@@ -60,7 +60,7 @@ impl Cluster {
         Self { blueprint, stack, lock }
     }
 
-    /// The same with one more group.
+    /// Adds a group.
     #[must_use]
     pub fn group(mut self, name: &str, role: Role, count: u32) -> Self {
         let group = Group {
@@ -78,7 +78,7 @@ impl Cluster {
         self
     }
 
-    /// The same with another value of a component's setting.
+    /// Sets a component setting.
     #[must_use]
     pub fn set(mut self, component: &str, setting: &str, value: Value) -> Self {
         let settings = self.blueprint.stack.settings.entry(component.to_owned()).or_default();
@@ -86,14 +86,14 @@ impl Cluster {
         self
     }
 
-    /// The same with other limits.
+    /// Changes the limits.
     #[must_use]
     pub fn limits(mut self, change: impl FnOnce(&mut Limits)) -> Self {
         change(&mut self.blueprint.limits);
         self
     }
 
-    /// The same on a place that makes all that clouds make, in two zones; its agents have a further disk each.
+    /// Switches to a two-zone site that supports all cloud resource kinds, and gives each agent a data disk.
     #[must_use]
     pub fn cloud(mut self) -> Self {
         let settings = [(CLOUD, Value::Bool(true)), ("zones", json!(["a", "b"]))];
@@ -102,42 +102,45 @@ impl Cluster {
         for group in self.blueprint.groups.values_mut().filter(|group| group.role == Role::Agent) {
             group.disks = vec![Disk { size_gib: 10, mount: "/data".to_owned() }];
         }
-        self.blueprint.access.authorized_keys = vec!["ssh-ed25519 AAAA somebody".to_owned()];
+        self.blueprint.access.authorized_keys = vec!["ssh-ed25519 AAAA operator".to_owned()];
         self
     }
 
-    /// Whether its place makes all that clouds make.
+    /// Whether the site supports all cloud resource kinds.
     pub fn is_cloud(&self) -> bool {
         self.blueprint.sites[&site()].settings.contains_key(CLOUD)
     }
 
-    /// The cluster as it shall be, on a place that makes networks and machines, or all that clouds make.
+    /// Resolves the desired state. The site supports networks and machines, or all resource kinds after
+    /// `cloud`.
     pub fn desired(&self) -> Desired {
         self.desired_with(&self.lock)
     }
 
-    /// The same with another lock.
+    /// Resolves the desired state with another lock file.
     pub fn desired_with(&self, lock: &Lock) -> Desired {
         let simple = |kind: &ResourceKind| matches!(kind, ResourceKind::Network | ResourceKind::Machine);
-        let made = |kind: &ResourceKind| simple(kind) || (self.is_cloud() && *kind != ResourceKind::Image);
-        let abilities = Abilities {
+        let supported =
+            |kind: &ResourceKind| simple(kind) || (self.is_cloud() && *kind != ResourceKind::Image);
+        let capabilities = Capabilities {
             provider: "sim".to_owned(),
-            kinds: ResourceKind::ALL.into_iter().filter(made).collect(),
-            boot_data: true,
+            kinds: ResourceKind::ALL.into_iter().filter(supported).collect(),
+            user_data: true,
             power: true,
-            ..Abilities::default()
+            ..Capabilities::default()
         };
-        let abilities = self.blueprint.sites.keys().map(|site| (site.clone(), abilities.clone())).collect();
-        resolve(&self.blueprint, &self.stack, lock, &abilities).expect("the cluster can be resolved")
+        let capabilities =
+            self.blueprint.sites.keys().map(|site| (site.clone(), capabilities.clone())).collect();
+        resolve(&self.blueprint, &self.stack, lock, &capabilities).expect("the cluster can be resolved")
     }
 }
 
-/// A made-up bundle.
+/// A fake bundle.
 pub fn blob(name: &str) -> Blob {
     Blob { digest: Digest::of(name.as_bytes()), size: 1_000_000 }
 }
 
-/// Three masters, `agents` private agents and one public agent, on the stack of the tests.
+/// Three masters, `agents` private agents and one public agent, on the test stack.
 pub fn small(agents: u32) -> Cluster {
     Cluster::new(crate::stack::stack())
         .group("masters", Role::Master, 3)
@@ -145,7 +148,7 @@ pub fn small(agents: u32) -> Cluster {
         .group("edges", Role::PublicAgent, 1)
 }
 
-/// The same with two private agents and another number of masters.
+/// `count` masters, two private agents and one public agent, on the test stack.
 pub fn with_masters(count: u32) -> Cluster {
     let mut cluster = small(2);
     cluster.blueprint.groups.get_mut("masters").expect("a group").count = count;

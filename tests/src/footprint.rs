@@ -1,4 +1,4 @@
-//! The built programs at rest and at their start: what they take of files, memory and time.
+//! Measures the release binaries: file size, idle memory and startup time.
 
 use std::error::Error;
 use std::fs;
@@ -18,31 +18,31 @@ use ring::rand::SystemRandom;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// How long an agent may take until it answers.
-const STARTS: Duration = Duration::from_secs(10);
+/// How long the agent may take to accept connections.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What an agent takes that has nothing to do.
+/// The resource usage of an idle agent.
 #[derive(Debug, Clone, Copy)]
-pub struct Idle {
-    /// The size of its file, in MiB.
+pub struct IdleUsage {
+    /// The size of the binary, in MiB.
     pub file: f64,
     /// Its resident memory, in MiB.
     pub resident: f64,
-    /// Its threads.
+    /// The number of threads.
     pub threads: f64,
 }
 
-/// Starts the agent `program` in a folder of its own, as a node that has joined and holds no manifest, and measures it.
-pub fn agent(program: &Path) -> Outcome<Idle> {
+/// Starts the agent binary in a temporary directory, as a joined node without a manifest, and measures it.
+pub fn agent(binary: &Path) -> Outcome<IdleUsage> {
     let root = tempfile::tempdir()?;
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
-    join(program, root.path(), port)?;
+    join(binary, root.path(), port)?;
     let agent =
-        Agent(Command::new(program).arg("--root").arg(root.path()).arg("run").stderr(Stdio::null()).spawn()?);
+        Agent(Command::new(binary).arg("--root").arg(root.path()).arg("run").stderr(Stdio::null()).spawn()?);
     let begun = Instant::now();
     while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
-        if begun.elapsed() > STARTS {
-            return Err("the agent does not answer".into());
+        if begun.elapsed() > STARTUP_TIMEOUT {
+            return Err("the agent did not accept connections in time".into());
         }
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -53,8 +53,8 @@ pub fn agent(program: &Path) -> Outcome<Idle> {
         Ok(line.split_whitespace().next().unwrap_or_default().parse()?)
     };
     #[expect(clippy::cast_precision_loss, reason = "a few million bytes")]
-    let file = fs::metadata(program)?.len() as f64 / f64::from(1 << 20);
-    Ok(Idle { file, resident: field("VmRSS:")? / 1024.0, threads: field("Threads:")? })
+    let file = fs::metadata(binary)?.len() as f64 / f64::from(1 << 20);
+    Ok(IdleUsage { file, resident: field("VmRSS:")? / 1024.0, threads: field("Threads:")? })
 }
 
 struct Agent(Child);
@@ -66,8 +66,8 @@ impl Drop for Agent {
     }
 }
 
-/// Admits a node without any master, as the installer does over SSH.
-fn join(program: &Path, root: &Path, port: u16) -> Outcome<()> {
+/// Enrolls a node without a master, as the CLI does over SSH.
+fn join(binary: &Path, root: &Path, port: u16) -> Outcome<()> {
     let (rng, now) = (SystemRandom::new(), unix_seconds());
     let (cluster, node): (ClusterId, NodeName) = ("0123456789ab".parse()?, "agents-1".parse()?);
     let mut keyring = Keyring::generate(cluster.clone(), now, &rng)?;
@@ -91,16 +91,16 @@ fn join(program: &Path, root: &Path, port: u16) -> Outcome<()> {
     };
     write(&root.join(BOOT_FILE.trim_start_matches('/')), &boot.to_text())?;
     write(&root.join(TOKEN_FILE.trim_start_matches('/')), token.expose().as_str())?;
-    let asked = Command::new(program).arg("--root").arg(root).args(["join", "prepare"]).output()?;
-    let request = serde_json::from_slice(&asked.stdout)?;
+    let prepared = Command::new(binary).arg("--root").arg(root).args(["join", "prepare"]).output()?;
+    let request = serde_json::from_slice(&prepared.stdout)?;
     let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let identity = NodeIdentity { node, role: Role::Agent, addresses: vec![address] };
-    let certificate = keyring.enrol(&request, &identity, now, &rng)?.pem;
-    let mut accept = Command::new(program);
+    let certificate = keyring.enroll(&request, &identity, now, &rng)?.pem;
+    let mut accept = Command::new(binary);
     accept.arg("--root").arg(root).args(["join", "accept"]).stdin(Stdio::piped());
     let mut accept = accept.spawn()?;
     accept.stdin.take().ok_or("no stdin")?.write_all(certificate.as_bytes())?;
-    if accept.wait()?.success() { Ok(()) } else { Err("the agent does not accept its certificate".into()) }
+    if accept.wait()?.success() { Ok(()) } else { Err("the agent rejected its certificate".into()) }
 }
 
 fn write(path: &Path, text: &str) -> Outcome<()> {
@@ -108,8 +108,8 @@ fn write(path: &Path, text: &str) -> Outcome<()> {
     Ok(fs::write(path, text)?)
 }
 
-/// The shortest of some runs of `plan` for a cluster of three nodes, each a new process; in milliseconds.
-pub fn cold_plan(program: &Path) -> Outcome<f64> {
+/// The fastest of ten `plan` runs for a three-node cluster, each in a new process, in milliseconds.
+pub fn cold_plan(binary: &Path) -> Outcome<f64> {
     let dir = tempfile::tempdir()?;
     let blueprint = dir.path().join("cluster.yaml");
     fs::write(
@@ -121,23 +121,23 @@ pub fn cold_plan(program: &Path) -> Outcome<f64> {
     let mut shortest = f64::INFINITY;
     for _ in 0..10 {
         let begun = Instant::now();
-        let ended = Command::new(program)
+        let status = Command::new(binary)
             .arg("plan")
             .arg(&blueprint)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .status()?;
         shortest = shortest.min(begun.elapsed().as_secs_f64() * 1000.0);
-        // 2 says that there is something to do.
-        if !matches!(ended.code(), Some(0 | 2)) {
-            return Err(format!("plan ended with {ended}").into());
+        // Exit code 2 means that the plan has changes.
+        if !matches!(status.code(), Some(0 | 2)) {
+            return Err(format!("plan ended with {status}").into());
         }
     }
     Ok(shortest)
 }
 
-/// Where `make build` puts a program.
-pub fn built(name: &str) -> PathBuf {
+/// The path of a binary built by `make build`.
+pub fn binary_path(name: &str) -> PathBuf {
     let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
     let target = target.unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"));
     target.join("dist").join(name)

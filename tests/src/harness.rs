@@ -1,4 +1,4 @@
-//! Everything that a run on a simulated world takes, for tests and benches.
+//! Runs the engine against a simulated world, for tests and benchmarks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,53 +7,53 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_config::user_data::{UserData, user_data};
+use castrum_config::user_data::{UserDataInputs, user_data};
 use castrum_engine::cancel::{Cancel, Canceller};
 use castrum_engine::events::{Events, Listener};
-use castrum_engine::reconcile::{Engine, EngineError, Outcome, ProjectPort, Sites, Tickets};
+use castrum_engine::reconcile::{Engine, EngineError, Outcome, ProjectPort, Sites, UserDataByNode};
 use castrum_model::boot::BootConfig;
-use castrum_model::keys::{Keys, NodeKeys, Stage};
+use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::Peer;
-use castrum_model::membership::Charter;
+use castrum_model::membership::MemberList;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role, Timestamp};
 use castrum_model::trust::JoinToken;
 use castrum_planner::desired::Desired;
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use castrum_planner::lock::{ClusterState, Lock, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Step};
-use castrum_provider::{BootData, Clock, Failure, FailureClass, Provider};
+use castrum_provider::{Clock, Failure, FailureClass, Provider, UserData};
 use castrum_provider_sim::{Settings, Sim, World};
 
 use crate::cluster::{Cluster, site};
 use crate::keyring::Keyring;
 
-/// A world, and the project that outlives every engine.
-pub struct Rig {
-    /// What is declared.
+/// A simulated world and the project state that persists across engine runs.
+pub struct Harness {
+    /// The declared cluster.
     pub cluster: Cluster,
-    /// The world.
+    /// The simulated world.
     pub world: Arc<World>,
-    /// The lock file.
+    /// The lock file and keyring.
     pub project: Arc<MemoryProject>,
-    /// The place.
+    /// The simulated provider.
     pub sim: Arc<Sim>,
 }
 
-/// What a run said.
+/// Records the events of a run.
 #[derive(Debug, Clone, Default)]
-pub struct Heard(Arc<Mutex<Vec<Event>>>);
+pub struct EventRecorder(Arc<Mutex<Vec<Event>>>);
 
-impl Heard {
-    /// All of it.
+impl EventRecorder {
+    /// All recorded events.
     pub fn all(&self) -> Vec<Event> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The ids of the steps that were begun, in order.
+    /// The ids of the started steps, in order.
     pub fn started(&self) -> Vec<String> {
-        let started = |event: Event| match event.what {
-            What::StepStarted { id, .. } => Some(id.to_string()),
+        let started = |event: Event| match event.kind {
+            EventKind::StepStarted { id, .. } => Some(id.to_string()),
             _ => None,
         };
         self.all().into_iter().filter_map(started).collect()
@@ -61,25 +61,25 @@ impl Heard {
 
     /// How many steps failed.
     pub fn failures(&self) -> usize {
-        self.all().iter().filter(|event| matches!(event.what, What::StepFailed { .. })).count()
+        self.all().iter().filter(|event| matches!(event.kind, EventKind::StepFailed { .. })).count()
     }
 }
 
-impl Listener for Heard {
-    fn hear(&mut self, event: &Event) {
+impl Listener for EventRecorder {
+    fn on_event(&mut self, event: &Event) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(event.clone());
     }
 }
 
-impl Rig {
+impl Harness {
     /// An empty world with one site.
     pub fn new(cluster: Cluster, settings: Settings) -> Self {
         let world = World::new(cluster.lock.pins.cluster_id.clone());
-        Self::on(world, cluster, settings)
+        Self::with_world(world, cluster, settings)
     }
 
-    /// The same on a world that there is already; the settings take the place of the site's own.
-    pub fn on(world: Arc<World>, cluster: Cluster, settings: Settings) -> Self {
+    /// Creates a harness on an existing world. `settings` override those of the site.
+    pub fn with_world(world: Arc<World>, cluster: Cluster, settings: Settings) -> Self {
         let settings = Settings { cloud: cluster.is_cloud(), ..settings };
         let sim = Arc::new(Sim::with(&world, site(), settings).expect("a world without a file"));
         let project = Arc::new(MemoryProject::new(cluster.lock.clone()));
@@ -87,28 +87,29 @@ impl Rig {
         Self { cluster, world, project, sim }
     }
 
-    /// Changes how the place behaves from now on.
-    pub fn settle(&mut self, settings: Settings) {
+    /// Changes the behaviour of the simulated provider from now on.
+    pub fn set_settings(&mut self, settings: Settings) {
         let settings = Settings { cloud: self.cluster.is_cloud(), ..settings };
         self.sim = Arc::new(Sim::with(&self.world, site(), settings).expect("a world without a file"));
     }
 
-    /// What the blueprint and the lock file say now.
+    /// Resolves the desired state from the current blueprint and lock file.
     pub fn desired(&self) -> Desired {
         let mut desired = self.cluster.desired_with(&self.project.lock()).with_keys(self.project.keys());
-        desired.late = (self.sim.abilities().stale_ms > 0).then(site).into_iter().collect();
+        desired.eventually_consistent_sites =
+            (self.sim.capabilities().stale_ms > 0).then(site).into_iter().collect();
         desired
     }
 
-    /// A fresh engine, as a new process has it, with what it says and the way to stop it.
-    pub fn engine(&self) -> (Engine, Heard, Canceller) {
-        let heard = Heard::default();
-        let (engine, canceller) = self.engine_that_tells(vec![Box::new(heard.clone())]);
-        (engine, heard, canceller)
+    /// Creates a fresh engine, as a new process would, with its event recorder and canceller.
+    pub fn engine(&self) -> (Engine, EventRecorder, Canceller) {
+        let recorder = EventRecorder::default();
+        let (engine, canceller) = self.engine_with_listeners(vec![Box::new(recorder.clone())]);
+        (engine, recorder, canceller)
     }
 
-    /// The same, telling whoever listens.
-    pub fn engine_that_tells(&self, listeners: Vec<Box<dyn Listener>>) -> (Engine, Canceller) {
+    /// Creates a fresh engine that sends its events to `listeners`.
+    pub fn engine_with_listeners(&self, listeners: Vec<Box<dyn Listener>>) -> (Engine, Canceller) {
         let (canceller, cancel) = Cancel::new();
         let clock = self.world.clock();
         let provider: Arc<dyn Provider> = Arc::clone(&self.sim) as Arc<dyn Provider>;
@@ -124,23 +125,23 @@ impl Rig {
     }
 
     /// One `apply`: a fresh engine that converges.
-    pub async fn apply(&self) -> Result<(Outcome, Heard), EngineError> {
-        let (engine, heard, _canceller) = self.engine();
-        Ok((engine.converge(self.desired()).await?, heard))
+    pub async fn apply(&self) -> Result<(Outcome, EventRecorder), EngineError> {
+        let (engine, recorder, _canceller) = self.engine();
+        Ok((engine.converge(self.desired()).await?, recorder))
     }
 
-    /// An `apply` that tries again what nodes went back from.
-    pub async fn apply_again(&self, observed: &Observed) -> Result<Outcome, EngineError> {
+    /// Runs an `apply` that retries the changes that nodes rolled back.
+    pub async fn apply_with_retry(&self, observed: &Observed) -> Result<Outcome, EngineError> {
         let (engine, _, _canceller) = self.engine();
-        engine.converge(self.desired().tried_again(observed)).await
+        engine.converge(self.desired().with_retries(observed)).await
     }
 
-    /// One `apply`, and more of them where the place took none of several calls in a row: a run that is blind says so
-    /// and ends, and the next one looks again.
-    pub async fn apply_until_seen(&self) -> Result<Outcome, EngineError> {
+    /// Runs `apply` up to five times, until the site was observed. A run ends early if several provider calls
+    /// fail in a row.
+    pub async fn apply_until_observed(&self) -> Result<Outcome, EngineError> {
         let mut outcome = self.apply().await?.0;
         for _ in 0..4 {
-            if outcome.observed.blind.is_empty() {
+            if outcome.observed.unobserved.is_empty() {
                 break;
             }
             outcome = self.apply().await?.0;
@@ -148,7 +149,7 @@ impl Rig {
         Ok(outcome)
     }
 
-    /// An `apply` that is dropped where it stands after so many milliseconds, if it has not ended by then.
+    /// Runs `apply` and drops it after `millis` milliseconds unless it has finished.
     pub async fn apply_stopped_after(&self, millis: u64) {
         let (engine, _, _canceller) = self.engine();
         let clock = self.world.clock();
@@ -160,9 +161,9 @@ impl Rig {
     }
 
     /// One `destroy`.
-    pub async fn destroy(&self) -> (Outcome, Heard) {
-        let (engine, heard, _canceller) = self.engine();
-        (engine.destroy().await, heard)
+    pub async fn destroy(&self) -> (Outcome, EventRecorder) {
+        let (engine, recorder, _canceller) = self.engine();
+        (engine.destroy().await, recorder)
     }
 }
 
@@ -170,7 +171,7 @@ impl Rig {
 pub struct MemoryProject {
     lock: Mutex<Lock>,
     keyring: Keyring,
-    charters: Mutex<Vec<(Timestamp, ComponentName, Charter)>>,
+    member_lists: Mutex<Vec<(Timestamp, ComponentName, MemberList)>>,
     clock: OnceLock<Arc<dyn Clock>>,
     disk_full: AtomicBool,
 }
@@ -179,21 +180,21 @@ impl MemoryProject {
     /// A project with this lock file.
     pub fn new(lock: Lock) -> Self {
         let (keyring, clock, disk_full) = (Keyring::default(), OnceLock::new(), AtomicBool::new(false));
-        Self { lock: Mutex::new(lock), keyring, charters: Mutex::default(), clock, disk_full }
+        Self { lock: Mutex::new(lock), keyring, member_lists: Mutex::default(), clock, disk_full }
     }
 
-    /// Whether nothing can be written to the disk from now on.
-    pub fn fill_disk(&self, full: bool) {
+    /// Simulates a full disk: writes fail while `full` is set.
+    pub fn set_disk_full(&self, full: bool) {
         self.disk_full.store(full, Ordering::Relaxed);
     }
 
-    /// Whether something can be written.
-    fn writes(&self) -> Result<(), Failure> {
-        let full = || Failure::new(FailureClass::Denied, "no space left on the installer's disk");
+    /// Fails if the disk is full.
+    fn check_writable(&self) -> Result<(), Failure> {
+        let full = || Failure::new(FailureClass::Denied, "no space left on the CLI's disk");
         if self.disk_full.load(Ordering::Relaxed) { Err(full()) } else { Ok(()) }
     }
 
-    /// Changes what is pinned.
+    /// Edits the lock file.
     pub fn change(&self, change: impl FnOnce(&mut Lock)) {
         change(&mut self.lock.lock().unwrap_or_else(PoisonError::into_inner));
     }
@@ -204,27 +205,27 @@ impl MemoryProject {
     }
 
     /// Changes the keys.
-    pub fn change_keys(&self, change: impl FnOnce(&mut Keys)) {
+    pub fn change_keys(&self, change: impl FnOnce(&mut PublicKeys)) {
         self.keyring.change(self.now(), change);
     }
 
-    /// Keeps keys from now on for all that are admitted in a world.
-    pub fn keep_keys(&self, world: &Arc<World>) {
-        self.keyring.keep(world);
+    /// Starts tracking keys for every node that joins `world`.
+    pub fn track_keys(&self, world: &Arc<World>) {
+        self.keyring.track(world);
     }
 
-    /// Every stage that the keys were in, and since when.
-    pub fn stages(&self) -> Vec<(Timestamp, Keys)> {
+    /// Every key rotation stage so far, with its start time.
+    pub fn stages(&self) -> Vec<(Timestamp, PublicKeys)> {
         self.keyring.stages()
     }
 
-    /// Every charter that was written down, and when.
-    pub fn charters(&self) -> Vec<(Timestamp, ComponentName, Charter)> {
-        self.charters.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Every member list that was written, with its time.
+    pub fn member_lists(&self) -> Vec<(Timestamp, ComponentName, MemberList)> {
+        self.member_lists.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The public side of the keys as they are now.
-    pub fn keys(&self) -> Keys {
+    /// The current public keys.
+    pub fn keys(&self) -> PublicKeys {
         self.keyring.keys()
     }
 
@@ -232,7 +233,7 @@ impl MemoryProject {
         self.clock.get().map(|clock| clock.now()).unwrap_or_default()
     }
 
-    /// The lock file as it is now.
+    /// The current lock file.
     pub fn lock(&self) -> Lock {
         self.lock.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -240,15 +241,15 @@ impl MemoryProject {
 
 #[async_trait]
 impl ProjectPort for MemoryProject {
-    async fn tickets(
+    async fn user_data(
         &self,
         desired: &Desired,
         observed: &Observed,
         steps: &[Step],
-    ) -> Result<Tickets, Failure> {
+    ) -> Result<UserDataByNode, Failure> {
         let creates = |step: &Step| matches!(&step.action, Action::Ensure(ensure) if ensure.create);
         if steps.iter().any(creates) {
-            self.writes()?;
+            self.check_writable()?;
         }
         let masters: Vec<Peer> = desired
             .nodes
@@ -263,36 +264,38 @@ impl ProjectPort for MemoryProject {
             Action::Ensure(ensure) if ensure.create => Some((step.action.node()?, ensure.joins)),
             _ => None,
         });
-        Ok(creates.map(|(node, joins)| (node.clone(), ticket(desired, &masters, &node, joins))).collect())
+        Ok(creates
+            .map(|(node, joins)| (node.clone(), node_user_data(desired, &masters, &node, joins)))
+            .collect())
     }
 
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure> {
         if matches!(change, StateChange::SetBootstrapNode { .. } | StateChange::SetMembers { .. }) {
-            self.writes()?;
+            self.check_writable()?;
         }
         self.apply(change.clone());
         let state = self.lock().state;
         if let StateChange::SetMembers { component, members } = change
             && state.members().get(&component) == Some(&members)
         {
-            let mut written = self.charters.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut written = self.member_lists.lock().unwrap_or_else(PoisonError::into_inner);
             written.push((self.now(), component, members));
         }
         Ok(state)
     }
 
-    async fn renew(&self, node: &NodeName, _: Role, _: IpAddr) -> Result<NodeKeys, Failure> {
-        self.writes()?;
+    async fn renew(&self, node: &NodeName, _: Role, _: IpAddr) -> Result<NodeCertificate, Failure> {
+        self.check_writable()?;
         Ok(self.keyring.renew(node, self.now()))
     }
 
-    async fn turn_keys(&self, from: Stage, nodes: &[NodeName]) -> Result<Keys, Failure> {
-        self.writes()?;
-        self.keyring.turn(from, nodes, self.now())
+    async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure> {
+        self.check_writable()?;
+        self.keyring.advance(from, nodes, self.now())
     }
 }
 
-fn ticket(desired: &Desired, masters: &[Peer], node: &NodeName, joins: bool) -> BootData {
+fn node_user_data(desired: &Desired, masters: &[Peer], node: &NodeName, joins: bool) -> UserData {
     let boot = joins.then(|| BootConfig {
         format_version: BootConfig::FORMAT,
         cluster: desired.cluster.clone(),
@@ -312,17 +315,20 @@ fn ticket(desired: &Desired, masters: &[Peer], node: &NodeName, joins: bool) -> 
     let token = Digest::of(node.as_str().as_bytes());
     let token = JoinToken::parse(token.as_str()).expect("a digest is as long as a token");
     let keys = Vec::new();
-    BootData::new(user_data(&UserData {
+    UserData::new(user_data(&UserDataInputs {
         node,
         authorized_keys: keys,
         token: &token,
         disks: Vec::new(),
-        joins: boot.as_ref(),
+        boot_config: boot.as_ref(),
     }))
 }
 
-/// Runs on virtual time. Of that, no run takes more than some hours.
+/// Runs a future in virtual time, and panics after six virtual hours.
 pub fn on_sim(run: impl Future<Output = ()>) {
     let limited = async { tokio::time::timeout(Duration::from_hours(6), run).await };
-    castrum_provider_sim::runtime().expect("a runtime").block_on(limited).expect("every run ends");
+    castrum_provider_sim::runtime()
+        .expect("a runtime")
+        .block_on(limited)
+        .expect("the run finishes within six virtual hours");
 }

@@ -1,132 +1,149 @@
-//! A keyring in memory: who was admitted, and what each stage of a rotation makes of that. Keys are words here, and nothing is
-//! secret.
+//! An in-memory keyring that tracks joined nodes through the stages of a key rotation. Keys are plain labels,
+//! not secrets.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use castrum_model::keys::{Keys, NodeKeys, Stage};
+use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_provider::{Failure, FailureClass};
 use castrum_provider_sim::World;
 
-/// The keyring. By itself it knows no keys, and then nodes are told of none.
+/// The keyring. It starts without keys, and nodes receive none until `track` is called.
 #[derive(Default)]
 pub(crate) struct Keyring {
-    book: Mutex<Book>,
-    /// Where nodes are admitted.
+    state: Mutex<KeyringState>,
+    /// The simulated world that nodes join.
     world: OnceLock<Arc<World>>,
 }
 
 #[derive(Default)]
-struct Book {
-    keys: Keys,
-    /// The machine that each node was when it was admitted last.
+struct KeyringState {
+    keys: PublicKeys,
+    /// The machine id of each node when it last joined.
     machines: BTreeMap<NodeName, String>,
-    /// Every stage that the keys were in, and since when.
-    stages: Vec<(Timestamp, Keys)>,
+    /// Every rotation stage so far, with its start time.
+    stages: Vec<(Timestamp, PublicKeys)>,
 }
 
-/// How long a certificate holds.
+/// The lifetime of a certificate.
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
-/// Begins a rotation: there are new keys, which do not sign yet.
-pub fn begin_rotation(keys: &mut Keys) {
+/// Begins a rotation by adding new keys that do not sign yet.
+pub fn begin_rotation(keys: &mut PublicKeys) {
     let last = keys.authorities.last().and_then(|last| last.strip_prefix("CA ")?.parse().ok());
     let next = last.unwrap_or(0_u32) + 1;
-    keys.stage = Stage::Overlap;
+    keys.stage = RotationStage::Overlap;
     keys.authorities.push(format!("CA {next}"));
     keys.verify_keys.push(format!("key {next}"));
-    keys.logins.push(format!("login {next}"));
+    keys.login_keys.push(format!("login {next}"));
 }
 
 impl Keyring {
-    /// Keeps keys from now on, of all that are admitted in this world.
-    pub(crate) fn keep(&self, world: &Arc<World>) {
+    /// Creates the first keys and starts tracking the nodes that join `world`.
+    pub(crate) fn track(&self, world: &Arc<World>) {
         self.world.get_or_init(|| Arc::clone(world));
         self.change(world.now(), |keys| {
             keys.authorities.push("CA 1".to_owned());
             keys.verify_keys.push("key 1".to_owned());
-            keys.logins.push("login 1".to_owned());
+            keys.login_keys.push("login 1".to_owned());
         });
     }
 
-    /// The public side as it is now.
-    pub(crate) fn keys(&self) -> Keys {
-        self.book().keys.clone()
+    /// The current public keys.
+    pub(crate) fn keys(&self) -> PublicKeys {
+        self.state().keys.clone()
     }
 
-    pub(crate) fn stages(&self) -> Vec<(Timestamp, Keys)> {
-        self.book().stages.clone()
+    pub(crate) fn stages(&self) -> Vec<(Timestamp, PublicKeys)> {
+        self.state().stages.clone()
     }
 
-    pub(crate) fn change(&self, now: Timestamp, change: impl FnOnce(&mut Keys)) {
-        let mut book = self.book();
-        change(&mut book.keys);
-        book.note(now);
+    pub(crate) fn change(&self, now: Timestamp, change: impl FnOnce(&mut PublicKeys)) {
+        let mut state = self.state();
+        change(&mut state.keys);
+        state.record_stage(now);
     }
 
-    /// Another certificate of the CA that signs now, unless somebody else had it signed already.
-    pub(crate) fn renew(&self, node: &NodeName, now: Timestamp) -> NodeKeys {
-        let mut book = self.book();
-        if book.keys.due(node, now).is_none() {
-            return book.keys.nodes.get(node).expect("it has joined").clone();
+    /// Issues a certificate from the current CA, unless another run has already renewed it.
+    pub(crate) fn renew(&self, node: &NodeName, now: Timestamp) -> NodeCertificate {
+        let mut state = self.state();
+        if state.keys.renewal_due(node, now).is_none() {
+            return state.keys.nodes.get(node).expect("it has joined").clone();
         }
-        let signer = book.keys.authorities.first().cloned().unwrap_or_default();
-        let known = book.keys.nodes.get_mut(node).expect("it has joined");
-        let life = known.until.since(known.issued);
-        *known = NodeKeys {
+        let signer = state.keys.authorities.first().cloned().unwrap_or_default();
+        let node_keys = state.keys.nodes.get_mut(node).expect("it has joined");
+        let lifetime = node_keys.expires.since(node_keys.issued);
+        *node_keys = NodeCertificate {
             certificate: Some(format!("signed for {node} by {signer} at {}", now.0)),
             issued: now,
-            until: now.plus(life),
-            current: true,
-            after_end: known.until <= now,
+            expires: now.plus(lifetime),
+            from_current_ca: true,
+            replaces_expired: node_keys.expires <= now,
             renewable: true,
         };
-        known.clone()
+        node_keys.clone()
     }
 
-    /// One stage further, unless some node lacks what the next one takes.
-    pub(crate) fn turn(&self, from: Stage, nodes: &[NodeName], now: Timestamp) -> Result<Keys, Failure> {
-        let mut book = self.book();
-        let behind = |node: &&NodeName| book.keys.nodes.get(*node).is_some_and(|known| !known.current);
-        if book.keys.stage == from {
-            if let Some(node) = nodes.iter().find(behind).filter(|_| from == Stage::Reissue) {
-                return Err(Failure::new(FailureClass::Denied, format!("{node} is behind")));
+    /// Advances the rotation by one stage. Fails if a node is not ready for the next stage.
+    pub(crate) fn advance(
+        &self,
+        from: RotationStage,
+        nodes: &[NodeName],
+        now: Timestamp,
+    ) -> Result<PublicKeys, Failure> {
+        let mut state = self.state();
+        let behind = |node: &&NodeName| {
+            state.keys.nodes.get(*node).is_some_and(|node_keys| !node_keys.from_current_ca)
+        };
+        if state.keys.stage == from {
+            if let Some(node) = nodes.iter().find(behind).filter(|_| from == RotationStage::Reissue) {
+                return Err(Failure::new(
+                    FailureClass::Denied,
+                    format!("{node} still has a certificate from the old CA"),
+                ));
             }
-            book.keys = book.keys.advanced();
-            book.note(now);
+            state.keys = state.keys.next_stage();
+            state.record_stage(now);
         }
-        Ok(book.keys.clone())
+        Ok(state.keys.clone())
     }
 
-    /// What is known, also of those who were admitted since it was last asked for.
-    fn book(&self) -> MutexGuard<'_, Book> {
-        let admitted = self.world.get().map(|world| world.admitted()).unwrap_or_default();
-        let mut book = self.book.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Locks the state, after adding the nodes that joined since the last call.
+    fn state(&self) -> MutexGuard<'_, KeyringState> {
+        let admitted = self.world.get().map(|world| world.joined_nodes()).unwrap_or_default();
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         for (node, (machine, at)) in admitted {
-            if book.machines.get(&node) != Some(&machine) {
-                book.admitted(&node, at);
-                book.machines.insert(node, machine);
+            if state.machines.get(&node) != Some(&machine) {
+                state.record_join(&node, at);
+                state.machines.insert(node, machine);
             }
         }
-        book
+        state
     }
 }
 
-impl Book {
-    fn note(&mut self, now: Timestamp) {
+impl KeyringState {
+    fn record_stage(&mut self, now: Timestamp) {
         if self.stages.last().is_none_or(|(_, last)| last.authorities != self.keys.authorities) {
             self.stages.push((now, self.keys.clone()));
         }
     }
 
-    /// A machine joined: it has a certificate of the CA that signed then.
-    fn admitted(&mut self, node: &NodeName, at: Timestamp) {
+    /// Records that a machine joined with a certificate from the CA that was signing at `at`.
+    fn record_join(&mut self, node: &NodeName, at: Timestamp) {
         let then = self.stages.iter().rfind(|(since, _)| *since <= at);
         let signer = then.and_then(|(_, keys)| keys.authorities.first());
         let current = signer.is_none() || signer == self.keys.authorities.first();
         let (issued, until) = (at, at.plus(YEAR_MS));
-        let known = NodeKeys { certificate: None, issued, until, current, after_end: false, renewable: true };
-        self.keys.nodes.insert(node.clone(), known);
+        let node_keys = NodeCertificate {
+            certificate: None,
+            issued,
+            expires: until,
+            from_current_ca: current,
+            replaces_expired: false,
+            renewable: true,
+        };
+        self.keys.nodes.insert(node.clone(), node_keys);
     }
 }

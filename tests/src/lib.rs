@@ -1,4 +1,4 @@
-//! Worlds, scenarios, end-to-end tests and benches.
+//! Test support: fixtures, harnesses, simulation tests and benchmarks.
 
 pub mod assertions;
 pub mod clouds;
@@ -16,8 +16,8 @@ pub mod state;
 
 use std::io::Write as _;
 
-/// Says something also where a test passes, whose output by `println!` and `eprintln!` nobody sees.
-pub fn tell(text: impl std::fmt::Display) {
-    // Whoever closed it does not want to know.
+/// Prints to stderr, bypassing the output capture that hides `eprintln!` in passing tests.
+pub fn print_uncaptured(text: impl std::fmt::Display) {
+    // Ignore a closed stderr.
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }

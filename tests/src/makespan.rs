@@ -1,45 +1,46 @@
-//! How long it takes to make many machines, beside what cannot be had in less time.
+//! Compares the time to create many machines with its theoretical lower bound.
 
 use std::collections::BTreeMap;
 
 use castrum_config::stack::Stack;
 use castrum_model::names::Role;
-use castrum_planner::event::What;
+use castrum_planner::event::EventKind;
 use castrum_planner::plan::{Progress, StepId};
-use castrum_provider_sim::{Lane, Limit};
+use castrum_provider_sim::{CallClass, RateLimit};
 
 use crate::clouds;
 use crate::cluster::Cluster;
-use crate::harness::{Rig, on_sim};
+use crate::harness::{Harness, on_sim};
 
-/// What making machines took; times in seconds of virtual time.
+/// The cost of creating machines. Times are in seconds of virtual time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Makespan {
-    /// Until the last machine was made.
+    /// The time until the last machine was created.
     pub taken: f64,
-    /// The longest chain of what must follow one another: look, network, masters, all others.
+    /// The critical path: observe, network, masters, then all other machines.
     pub critical: f64,
-    /// The same, with as many machines at a time as the bucket gives.
+    /// The critical path under the API rate limit.
     pub bucket: f64,
-    /// How many calls of its API there were.
+    /// The number of API calls made.
     pub calls: f64,
-    /// How many there would be if each machine took one.
+    /// The minimum number of API calls, at one per machine.
     pub needed: f64,
 }
 
-/// Masters that the machines of all others wait for, since their boot data names them.
+/// The number of masters. All other machines wait for them, because their user data lists the masters'
+/// addresses.
 const MASTERS: u32 = 3;
-const LOOK: f64 = 0.2;
+const OBSERVE: f64 = 0.2;
 const NETWORK: f64 = 1.0;
 const MACHINE_MS: u64 = 30_000;
 const MACHINE: f64 = 30.0;
 
-/// One component, so that nearly all that happens is the making of machines.
+/// A single component, so that machine creation dominates the run.
 const STACK: &str = r#"
 apiVersion: castrum.stack/v1
 name: bare
 version: 1.0.0
-description: Hardly anything.
+description: A minimal stack.
 components:
   gauge:
     category: logging-and-metrics
@@ -50,37 +51,40 @@ components:
     checks: [{name: measures, description: It measures., assert: {exec: ["true"]}}]
 "#;
 
-/// Makes so many machines in a place with these limits.
-pub fn measure(machines: u32, buckets: BTreeMap<Lane, Limit>) -> Makespan {
-    let limit = buckets.get(&Lane::Machine).copied();
+/// Creates `machines` machines under the given API rate limits.
+pub fn measure(machines: u32, buckets: BTreeMap<CallClass, RateLimit>) -> Makespan {
+    let limit = buckets.get(&CallClass::Machine).copied();
     let mut makespan = Makespan::default();
     on_sim(async {
-        let rig = Rig::new(bare(machines), clouds::steady(MACHINE_MS, buckets));
-        let begun = rig.world.now();
-        let (outcome, heard) = rig.apply().await.expect("rendered");
-        assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan.debt);
-        let made = |what: &What| matches!(what, What::StepDone { id: StepId::Ensure { .. }, .. });
-        let last = heard.all().into_iter().rfind(|event| made(&event.what)).expect("machines were made");
+        let harness = Harness::new(bare(machines), clouds::fixed_latencies(MACHINE_MS, buckets));
+        let begun = harness.world.now();
+        let (outcome, recorder) = harness.apply().await.expect("rendered");
+        assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan.failures);
+        let is_created =
+            |what: &EventKind| matches!(what, EventKind::StepDone { id: StepId::Ensure { .. }, .. });
+        let last =
+            recorder.all().into_iter().rfind(|event| is_created(&event.kind)).expect("machines were created");
         #[expect(clippy::cast_precision_loss, reason = "milliseconds of some hours")]
         let taken = last.at.since(begun) as f64 / 1000.0;
         makespan.taken = taken;
-        makespan.calls = rig.world.calls().into_values().map(f64::from).sum();
+        makespan.calls = harness.world.calls().into_values().map(f64::from).sum();
     });
-    // A look before, a look after, the network, and each machine.
+    // Two observations, the network, and one call per machine.
     makespan.needed = f64::from(machines) + 3.0;
-    makespan.critical = LOOK + NETWORK + 2.0 * MACHINE;
+    makespan.critical = OBSERVE + NETWORK + 2.0 * MACHINE;
     makespan.bucket = limit.map_or(0.0, |limit| bound(machines, limit));
     makespan
 }
 
-/// What the bucket allows: it is full when the first machines are made, and full again when the masters are there.
-fn bound(machines: u32, limit: Limit) -> f64 {
+/// The lower bound under the rate limit. The token bucket starts full and refills while the masters are
+/// created.
+fn bound(machines: u32, limit: RateLimit) -> f64 {
     let others = machines.saturating_sub(MASTERS);
-    // What is left after the masters, and what comes while they are made.
+    // The tokens left after the masters, plus the refill while they are created.
     let left = f64::from(limit.capacity.saturating_sub(MASTERS)) + limit.refill_per_second * MACHINE;
-    let held = left.min(f64::from(limit.capacity));
-    let waits = (f64::from(others) - held).max(0.0) / limit.refill_per_second;
-    LOOK + NETWORK + MACHINE + waits + MACHINE
+    let tokens = left.min(f64::from(limit.capacity));
+    let waits = (f64::from(others) - tokens).max(0.0) / limit.refill_per_second;
+    OBSERVE + NETWORK + MACHINE + waits + MACHINE
 }
 
 fn bare(machines: u32) -> Cluster {

@@ -1,12 +1,12 @@
-//! A real peer for the provider `aws`: moto's server behind a gate (`tests/aws/gate.py`), an account on it, and clusters
-//! whose machines are there while their nodes are simulated.
+//! Tests the `aws` provider against the moto emulator behind a fault-injecting proxy (`tests/aws/proxy.py`).
+//! Machines exist in the emulated account, and the nodes on them are simulated.
 
 mod cluster;
 mod emulator;
 mod foreign;
 mod simulated_nodes;
 
-pub use cluster::{Camp, Left, environment, provider, settings, wrapped};
-pub use emulator::{ApiCall, Peer, Stood, Stop};
-pub use foreign::plant;
-pub use simulated_nodes::{Pairs, Twin};
+pub use cluster::{ClusterSnapshot, MotoCluster, environment, provider, settings, write_wrapper};
+pub use emulator::{ApiCall, Breakpoint, Emulator, PausedCall};
+pub use foreign::create_foreign_resources;
+pub use simulated_nodes::{HybridProvider, MachinePairs};

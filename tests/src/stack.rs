@@ -1,11 +1,11 @@
-//! A small stack for tests, in the shape of a real one: a quorum store, runtimes, a pool that is founded once and joined
-//! by everybody, and what stands on it.
+//! A small test stack shaped like a real one: a quorum store, runtimes, a pool that one node bootstraps and
+//! all others join, and components that depend on the pool.
 
 use castrum_config::stack::{Stack, StackFiles};
 
 const STACK: &str = r#"
 apiVersion: castrum.stack/v1
-name: camp
+name: sample
 version: 1.0.0
 description: A small stack for tests.
 components:
@@ -16,29 +16,29 @@ components:
     quorum: true
     source: {deb: {packages: [store]}}
     account: castrum-store
-    folders: [{path: /var/lib/castrum/store, mode: "0700"}]
+    directories: [{path: /var/lib/castrum/store, mode: "0700"}]
     ports: [{number: 2379, protocol: tcp, from: cluster, purpose: clients}]
-    settings: {quota: {description: How much., default: 10}}
+    settings: {quota: {description: The storage quota., default: 10}}
     config: {store.yaml: store.hbs}
-    first: {members: members.hbs}
+    bootstrapConfig: {members: members.hbs}
     unit: unit.hbs
-    members: {admit: script.hbs, promote: script.hbs, expel: script.hbs}
+    members: {add: script.hbs, promote: script.hbs, remove: script.hbs}
     checks:
       - {name: quorum, description: A majority agrees., assert: {tcp: "127.0.0.1:2379"}}
-      - {name: members, description: Every member has started., forChanges: true, every: 5, assert: {tcp: "127.0.0.1:2380"}}
-    backup: {engine: store, take: script.hbs, verify: script.hbs, restore: script.hbs}
+      - {name: members, description: Every member has started., upgradeGate: true, every: 5, assert: {tcp: "127.0.0.1:2380"}}
+    backup: {engine: store, snapshot: script.hbs, verify: script.hbs, restore: script.hbs}
   runtime:
     category: container-runtimes
     description: Runs containers.
     roles: [master, agent, public-agent]
     source: {deb: {packages: [runtime]}}
-    settings: {level: {description: How loud., default: 1}}
+    settings: {level: {description: The log level., default: 1}}
     config: {runtime.toml: runtime.hbs}
     unit: unit.hbs
     checks: [{name: answers, description: It answers., assert: {exec: ["true"]}}]
   engine:
     category: container-runtimes
-    description: What people speak to.
+    description: The container API.
     roles: [master, agent, public-agent]
     requires: [runtime]
     source: {deb: {packages: [engine]}}
@@ -52,12 +52,12 @@ components:
     requires: [engine, store]
     membership:
       member: {exec: ["true"]}
-      found: [{url: "http://localhost/found", method: POST, body: {address: "{{node.address}}"}}]
-      join: [{url: "http://localhost/join", method: POST, body: {token: "${fact:token}"}}]
+      bootstrap: [{url: "http://localhost/found", method: POST, body: {address: "{{node.address}}"}}]
+      join: [{url: "http://localhost/join", method: POST, body: {token: "${output:token}"}}]
       leave: [{url: "http://localhost/leave", method: POST}]
-    members: {expel: script.hbs}
-    backup: {engine: engine, take: script.hbs, verify: script.hbs, restore: script.hbs}
-    facts: {token: {call: {url: "http://localhost/token"}, pointer: /token, roles: [master, agent, public-agent]}}
+    members: {remove: script.hbs}
+    backup: {engine: engine, snapshot: script.hbs, verify: script.hbs, restore: script.hbs}
+    outputs: {token: {call: {url: "http://localhost/token"}, pointer: /token, roles: [master, agent, public-agent]}}
     availability:
       members: {call: {url: "http://localhost/members/${node}"}, id: /id, version: /version, spec: /spec}
       set: {call: {url: "http://localhost/members/${id}/${version}", method: POST}, key: work, active: "on", cordoned: held, drained: "off"}
@@ -73,10 +73,10 @@ components:
     checks: [{name: member, description: It is a member., assert: {http: {url: "http://{{node.address}}/"}}}]
   net:
     category: networking
-    description: The network on which services meet.
+    description: The network between services.
     roles: [master]
     requires: [pool]
-    membership: {member: {exec: ["true"]}, found: [{url: "http://localhost/net", method: POST}], join: []}
+    membership: {member: {exec: ["true"]}, bootstrap: [{url: "http://localhost/net", method: POST}], join: []}
     checks: [{name: there, description: It is there., assert: {exec: ["true"]}}]
   gauge:
     category: logging-and-metrics
@@ -87,7 +87,7 @@ components:
     checks: [{name: measures, description: It measures., assert: {tcp: "{{node.address}}:9100"}}]
   panel:
     category: logging-and-metrics
-    description: Shows what is measured.
+    description: Shows the metrics.
     roles: [master]
     requires: [gauge]
     source: {deb: {packages: [panel]}}
@@ -96,12 +96,12 @@ components:
     checks: [{name: shows, description: It shows., assert: {tcp: "127.0.0.1:9090"}}]
   edge:
     category: networking
-    description: The way in for everybody.
+    description: The public ingress.
     roles: [public-agent]
     requires: [pool]
     source: {deb: {packages: [edge]}}
-    ports: [{number: 443, protocol: tcp, from: outside, purpose: everybody}]
-    settings: {page: {description: What it shows., default: welcome}}
+    ports: [{number: 443, protocol: tcp, from: outside, purpose: public traffic}]
+    settings: {page: {description: The page to serve., default: welcome}}
     config: {edge.conf: edge.hbs}
     unit: unit.hbs
     checks: [{name: answers, description: It answers., assert: {tcp: "127.0.0.1:443"}}]
@@ -122,21 +122,21 @@ pub fn files() -> StackFiles {
     files.into_iter().map(|(path, text)| (path.to_owned(), text.to_owned())).collect()
 }
 
-/// The same stack, whose store and gauge read the node's certificate when they start.
-pub fn reading() -> Stack {
+/// The test stack with `store` and `gauge` reading the node's certificate at startup.
+pub fn stack_with_certificates() -> Stack {
     let mut files = files();
     let reads = "[Service]\nExecStart={{store}}/run\nLoadCredential=node.crt:{{pki}}/node.crt\n";
     files.insert("reads.hbs".to_owned(), reads.to_owned());
     let text = files.get_mut("stack.yaml").expect("the stack");
-    for component in ["first: {members: members.hbs}", "source: {deb: {packages: [gauge]}}"] {
+    for component in ["bootstrapConfig: {members: members.hbs}", "source: {deb: {packages: [gauge]}}"] {
         let before = format!("{component}\n    unit: unit.hbs");
         assert!(text.contains(&before), "{component}");
         *text = text.replace(&before, &format!("{component}\n    unit: reads.hbs"));
     }
-    Stack::read(&files).expect("the stack of the tests is valid")
+    Stack::read(&files).expect("the test stack is valid")
 }
 
 /// The stack.
 pub fn stack() -> Stack {
-    Stack::read(&files()).expect("the stack of the tests is valid")
+    Stack::read(&files()).expect("the test stack is valid")
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::membership::{Charter, Charters};
+use castrum_model::membership::{MemberList, MemberLists};
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterState, PendingRestore, StateChange};
@@ -17,10 +17,10 @@ pub trait StateFixture {
     fn set_bootstrap_nodes(&mut self, nodes: &BTreeMap<ComponentName, NodeName>);
 
     /// Overwrites the member lists.
-    fn set_members(&mut self, members: &Charters);
+    fn set_members(&mut self, members: &MemberLists);
 
     /// Edits the member lists without advancing their serials.
-    fn edit_members(&mut self, edit: impl FnOnce(&mut Charters));
+    fn edit_members(&mut self, edit: impl FnOnce(&mut MemberLists));
 
     /// Copies the bootstrap nodes and the member lists of `other`.
     fn copy_membership(&mut self, other: &ClusterState);
@@ -40,11 +40,11 @@ impl StateFixture for ClusterState {
         overwrite(self, "bootstrap_nodes", nodes);
     }
 
-    fn set_members(&mut self, members: &Charters) {
+    fn set_members(&mut self, members: &MemberLists) {
         overwrite(self, "members", members);
     }
 
-    fn edit_members(&mut self, edit: impl FnOnce(&mut Charters)) {
+    fn edit_members(&mut self, edit: impl FnOnce(&mut MemberLists)) {
         let mut members = self.members().clone();
         edit(&mut members);
         self.set_members(&members);
@@ -79,7 +79,7 @@ pub trait DesiredFixture {
 
     /// A copy with this member list of one component.
     #[must_use]
-    fn with_members(&self, component: ComponentName, members: Charter) -> Self;
+    fn with_members(&self, component: ComponentName, members: MemberList) -> Self;
 }
 
 impl DesiredFixture for Desired {
@@ -89,7 +89,7 @@ impl DesiredFixture for Desired {
         desired
     }
 
-    fn with_members(&self, component: ComponentName, members: Charter) -> Self {
+    fn with_members(&self, component: ComponentName, members: MemberList) -> Self {
         let mut desired = self.clone();
         desired.state.edit_members(|all| drop(all.insert(component, members)));
         desired

@@ -1,13 +1,13 @@
-//! The blueprint as checked: every value is valid, every reference resolves, defaults are filled in.
+//! The validated blueprint: every value is valid, every reference resolves and defaults are applied.
 //!
-//! It is made from a [`Document`](crate::document) by `check` and never changed afterwards. What is still open here
-//! (ids, versions, digests) is closed by `resolve`, which makes a [`Desired`](castrum_planner::desired::Desired).
+//! `check` builds it from a [`Document`](crate::document), and it is immutable afterwards. `resolve` then
+//! pins ids, versions and digests, which produces a [`Desired`](castrum_planner::desired::Desired).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterName, GroupName, Role, SiteName};
 use castrum_model::network::Port;
-use castrum_model::preflight::Subject;
+use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, Size};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -17,36 +17,36 @@ use serde_json::Value;
 pub struct Blueprint {
     /// The cluster's name.
     pub name: ClusterName,
-    /// The places that nodes are made in.
+    /// The sites in which nodes are created.
     pub sites: BTreeMap<SiteName, Site>,
     /// The groups of nodes; at least one has the role `master`.
     pub groups: BTreeMap<GroupName, Group>,
     /// The platform stack and its settings.
-    pub stack: StackChoice,
-    /// Checks beside those of the stack, by name.
+    pub stack: StackConfig,
+    /// Custom health checks, by name, in addition to the stack's checks.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub checks: BTreeMap<String, OwnCheck>,
-    /// What of the preflight of nodes may fail.
+    pub checks: BTreeMap<String, CustomCheck>,
+    /// The preflight checks whose failures are ignored.
     #[serde(default)]
-    pub preflight: PreflightChoice,
-    /// How much may be disturbed or waited for.
+    pub preflight: PreflightConfig,
+    /// Rollout limits and timeouts.
     pub limits: Limits,
-    /// Who else may log in to the nodes.
+    /// Additional SSH access to the nodes.
     pub access: Access,
-    /// The object store that working state lies in; `None`: the folder `.castrum/`.
+    /// The remote state backend. `None` means the local `.castrum/` directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub state: Option<StatePlace>,
+    pub state: Option<StateBackendConfig>,
 }
 
 impl Blueprint {
-    /// The zones of a site: those that its settings list, then those that only groups name.
+    /// Returns the zones of a site: first those in the site's settings, then those that only its groups list.
     pub fn zones(&self, site: &SiteName) -> Vec<String> {
         let listed = self.sites.get(site).and_then(|declared| declared.settings.get("zones")?.as_array());
         let listed = listed.into_iter().flatten().filter_map(Value::as_str);
         let groups = self.groups.values().filter(|group| group.site == *site);
-        let of_groups = groups.flat_map(|group| group.zones.iter().map(String::as_str));
+        let group_zones = groups.flat_map(|group| group.zones.iter().map(String::as_str));
         let mut zones: Vec<String> = Vec::new();
-        for zone in listed.chain(of_groups) {
+        for zone in listed.chain(group_zones) {
             if !zones.iter().any(|known| known == zone) {
                 zones.push(zone.to_owned());
             }
@@ -55,155 +55,161 @@ impl Blueprint {
     }
 }
 
-/// A place that nodes are made in.
+/// A location, such as a cloud region, in which one provider creates nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Site {
     /// The provider's name: `local`, `ssh`, `sim`, or that of an executable `castrum-provider-NAME`.
     pub provider: String,
-    /// What the provider is told about this site; its meaning is the provider's.
+    /// Provider-specific settings.
     pub settings: BTreeMap<String, Value>,
 }
 
-/// Nodes declared together.
+/// A set of nodes with the same role and configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Group {
-    /// What the nodes are for.
+    /// The role of the nodes.
     pub role: Role,
-    /// Where they are.
+    /// The site that the nodes are in.
     pub site: SiteName,
-    /// How many there are.
+    /// The number of nodes.
     pub count: u32,
-    /// What each machine has.
+    /// The CPUs, memory and root disk of each machine.
     pub size: Size,
-    /// Further disks of each machine.
+    /// Additional disks of each machine.
     pub disks: Vec<Disk>,
-    /// The zones of the site over which the nodes are spread, in turn; empty: the provider's choice.
+    /// The zones over which the nodes are spread round-robin. If empty, the provider chooses.
     pub zones: Vec<String>,
-    /// Ports opened to the outside beside those of the stack.
+    /// Ports to open to the outside, in addition to the stack's ports.
     pub open_ports: Vec<Port>,
-    /// Labels that workloads can choose nodes by.
+    /// Node labels for workload placement.
     pub labels: BTreeMap<String, String>,
-    /// The machines that exist already, for providers that make none; then `count` is their number.
+    /// Existing hosts, for providers that do not create machines. If set, `count` is their number.
     pub machines: Vec<ExistingMachine>,
 }
 
-/// A check of the blueprint's own: a script that nodes run.
+/// A user-defined health check: a script that nodes run periodically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnCheck {
-    /// What holds when it is ok.
+pub struct CustomCheck {
+    /// The condition that the check verifies.
     pub description: String,
-    /// The path of the script, below the blueprint's folder.
+    /// The path of the script, relative to the blueprint's directory.
     pub run: String,
-    /// Whose nodes run it.
+    /// The roles of the nodes that run the check.
     pub roles: BTreeSet<Role>,
-    /// Seconds between two runs once it is ok.
+    /// Seconds between runs once the check passes.
     pub every_seconds: u32,
     /// Seconds after which a run counts as failed.
     pub timeout_seconds: u32,
 }
 
-/// What of the preflight of nodes may fail.
+/// The blueprint's `preflight` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PreflightChoice {
-    /// What stops nothing, whatever is found of it; it is shown as a warning.
-    pub ignored: BTreeSet<Subject>,
+pub struct PreflightConfig {
+    /// The preflight checks whose failures are only warnings.
+    pub ignored: BTreeSet<PreflightCategory>,
 }
 
-/// Which stack, and its settings.
+/// The blueprint's `stack` section: the selected stack and its settings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct StackChoice {
-    /// A stack that Castrum brings along, or a path (with a `/`) to a folder that holds `stack.yaml`.
+pub struct StackConfig {
+    /// The name of a built-in stack, or the path (containing a `/`) of a directory with a `stack.yaml`.
     pub name: String,
-    /// The release of the distribution that packages are taken from; the nodes' own without one.
+    /// The distribution release to take packages from. Defaults to the release that the nodes run.
     pub release: Option<String>,
-    /// The same by component, which comes first.
+    /// Per-component overrides of `release`.
     pub releases: BTreeMap<String, String>,
     /// Settings by component, checked against what the stack declares.
     pub settings: BTreeMap<String, BTreeMap<String, Value>>,
 }
 
-impl StackChoice {
-    /// The release that a component's packages are taken from; `None`: the nodes' own.
+impl StackConfig {
+    /// Returns the distribution release for a component's packages, or `None` for the release that the nodes
+    /// run.
     pub fn release_of(&self, component: &str) -> Option<&str> {
         let named = self.releases.get(component).or(self.release.as_ref());
         named.map(String::as_str).filter(|release| *release != castrum_model::os::SUITE)
     }
 }
 
-/// How much may be disturbed or waited for. Every time is in seconds.
+/// Rollout limits and timeouts. All durations are in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// From a machine being made until its agent is heard; past it the node is set aside as debt.
+    /// `timeouts.boot`: the time from machine creation to the first heartbeat, after which the node is marked
+    /// as failed.
     pub boot_seconds: u32,
-    /// From a component being started until its checks are ok; past it the node is set aside as debt.
-    pub settle_seconds: u32,
-    /// From an agent's last word until its node counts as silent.
-    pub silence_seconds: u32,
-    /// From a node being drained until nothing of its workload is left; past it that is debt.
+    /// `timeouts.ready`: the time for a started component to pass its checks, after which the node is marked
+    /// as failed.
+    pub ready_seconds: u32,
+    /// `timeouts.heartbeat`: the time without a heartbeat after which a node is unreachable.
+    pub heartbeat_seconds: u32,
+    /// `timeouts.drain`: the time for workloads to leave a node, after which the drain has failed.
     pub drain_seconds: u32,
-    /// How many agents may be changed at once; masters are always changed one at a time.
-    pub agents_at_once: u32,
-    /// For how long the first node of a group must have been well after a change before others of the group get it.
-    pub canary_seconds: u32,
-    /// How many public agents must serve while others are changed; `None`: all but one.
+    /// `rollout.maxUnavailable`: how many agents may be updated at once. Masters are always updated one at a
+    /// time.
+    pub max_unavailable: u32,
+    /// `rollout.minReady`: how long a group's canary must stay healthy before the other nodes are updated.
+    pub min_ready_seconds: u32,
+    /// `rollout.minAvailable`: how many public agents must keep serving during a rollout. `None` means all
+    /// but one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub public_minimum: Option<u32>,
+    pub min_available: Option<u32>,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             boot_seconds: 300,
-            settle_seconds: 180,
-            silence_seconds: 30,
+            ready_seconds: 180,
+            heartbeat_seconds: 30,
             drain_seconds: 300,
-            agents_at_once: 10,
-            canary_seconds: 10,
-            public_minimum: None,
+            max_unavailable: 10,
+            min_ready_seconds: 10,
+            min_available: None,
         }
     }
 }
 
 impl Limits {
-    /// The longest that a run waits for one thing, in seconds.
-    pub fn longest_seconds(&self) -> u32 {
-        // Whoever is to prove a change is waited for until it was well three times as long as it has to be.
-        let proven = self.settle_seconds.saturating_add(self.canary_seconds.saturating_mul(3));
-        let drained = self.settle_seconds.saturating_add(self.drain_seconds);
-        self.boot_seconds.max(self.silence_seconds).max(proven).max(drained)
+    /// Returns the longest time that a run waits for a single condition, in seconds.
+    pub fn longest_wait_seconds(&self) -> u32 {
+        // A run waits for a canary for up to three times `rollout.minReady`.
+        let canary_wait = self.ready_seconds.saturating_add(self.min_ready_seconds.saturating_mul(3));
+        let drain_wait = self.ready_seconds.saturating_add(self.drain_seconds);
+        self.boot_seconds.max(self.heartbeat_seconds).max(canary_wait).max(drain_wait)
     }
 
-    /// How many of `all` public agents must serve while another is changed. With one there is nobody else to serve.
-    pub fn public_least(&self, all: usize) -> usize {
-        self.public_minimum.map_or_else(|| all.saturating_sub(1), |least| least as usize)
+    /// Returns how many of `all` public agents must keep serving during a rollout. The default for a single
+    /// agent is 0.
+    pub fn min_public_agents(&self, all: usize) -> usize {
+        self.min_available.map_or_else(|| all.saturating_sub(1), |minimum| minimum as usize)
     }
 }
 
-/// Who may log in to the nodes beside Castrum itself.
+/// SSH access to the nodes, in addition to Castrum's own key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Access {
     /// Public key lines for the login user `castrum`.
     pub authorized_keys: Vec<String>,
 }
 
-/// An object store that keyring, journal and lease lie in.
+/// The object store location that holds the keyring, the journal and the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatePlace {
+pub struct StateBackendConfig {
     /// The kind of store.
-    pub store: Store,
+    pub store: ObjectStoreKind,
     /// The bucket or container.
     pub bucket: String,
-    /// What the names of all objects begin with; empty: nothing.
+    /// The prefix of all object names. May be empty.
     pub prefix: String,
-    /// Where the store answers, if it is not the cloud's own.
+    /// A custom endpoint URL, which overrides the cloud's default.
     pub endpoint: Option<String>,
     /// The region of the bucket.
     pub region: Option<String>,
-    /// How long a lease lasts that is not renewed.
+    /// Seconds after which the lease expires unless it is renewed.
     pub lease_seconds: u32,
 }
 
-impl std::fmt::Display for StatePlace {
+impl std::fmt::Display for StateBackendConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}://{}", self.store.scheme(), self.bucket)?;
         if self.prefix.is_empty() { Ok(()) } else { write!(f, "/{}", self.prefix) }
@@ -213,8 +219,8 @@ impl std::fmt::Display for StatePlace {
 /// A kind of object store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Store {
-    /// S3, and what speaks like it.
+pub enum ObjectStoreKind {
+    /// Amazon S3 or an S3-compatible store.
     S3,
     /// Google Cloud Storage.
     Gcs,
@@ -222,11 +228,11 @@ pub enum Store {
     Azure,
 }
 
-impl Store {
+impl ObjectStoreKind {
     /// Every kind.
     pub const ALL: [Self; 3] = [Self::S3, Self::Gcs, Self::Azure];
 
-    /// What a place of this kind begins with.
+    /// Returns the URL scheme of this kind of store.
     pub fn scheme(self) -> &'static str {
         match self {
             Self::S3 => "s3",

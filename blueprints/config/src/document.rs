@@ -23,58 +23,58 @@ use serde_json::Value;
 
 pub use fields::API_VERSION;
 pub use finding::{Code, Finding, Findings};
-pub(crate) use finding::{Found, Remark};
+pub(crate) use finding::{DiagnosticCollector, SpanDiagnostic};
 pub use formats::seconds;
 
 use castrum_model::diagnostic::Severity;
-use castrum_model::diagnostic::is_unshowable;
+use castrum_model::diagnostic::is_unprintable;
 use path::{Step, show};
-use raw::Written;
+use raw::RawBlueprint;
 use source::Source;
 pub(crate) use source::Span;
 use tree::Node;
 use types::Shape;
 
-/// How many bytes a blueprint may have; a reader need not read further than one byte beyond it.
+/// The maximum size of a blueprint in bytes. Callers need to read at most one byte more.
 pub const BYTES_LIMIT: usize = 1024 * 1024;
 
-/// A blueprint as written, with everything that its text alone says about it.
+/// A parsed blueprint file with its syntax, type and key diagnostics.
 #[derive(Debug, Clone)]
 pub struct Document {
     source: Source,
     root: Option<Node>,
-    written: Written,
-    found: Found,
-    /// Whether the tree holds all that the text does.
+    raw: RawBlueprint,
+    diagnostics: DiagnosticCollector,
+    /// Whether the tree represents the whole text, without YAML errors.
     intact: bool,
 }
 
-/// What a later stage found wrong with a value, such as a setting that its stack does not know.
+/// A problem that a later stage found in a blueprint value, such as an unknown stack setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// The keys that lead to the value; where they end early in the document, the closest place is shown.
+    /// The key path of the value. If the document lacks the value, the closest enclosing position is shown.
     pub keys: Vec<String>,
-    /// Its kind. `Code::Advice` is a warning; every other kind is an error.
+    /// The kind of problem. `Code::Advice` is a warning, and all other codes are errors.
     pub code: Code,
-    /// What is wrong.
+    /// The description of the problem.
     pub message: String,
-    /// What to do about it.
+    /// A suggested fix.
     pub hint: Option<String>,
 }
 
-/// Reads the blueprint that the file named `file` holds. It never fails: what is wrong is among the findings of
-/// [`check`](crate::check::check).
+/// Parses `bytes` as the blueprint file named `file`. Never fails: [`check`](crate::check::check) reports the
+/// errors.
 pub fn read(file: &str, bytes: &[u8]) -> Document {
-    let mut found = Found::default();
-    let source = readable(file, bytes, &mut found);
-    let root = source.as_ref().and_then(|source| tree::build(source, &mut found));
+    let mut diagnostics = DiagnosticCollector::default();
+    let source = decode_source(file, bytes, &mut diagnostics);
+    let root = source.as_ref().and_then(|source| tree::build(source, &mut diagnostics));
     let source = source.unwrap_or_else(|| Source::new(file, ""));
-    let intact = root.is_some() && found.is_empty();
+    let intact = root.is_some() && diagnostics.is_empty();
     if let Some(root) = &root {
-        validate::walk(&source, root, &Shape::Record(&fields::BLUEPRINT), &mut found);
+        validate::walk(&source, root, &Shape::Record(&fields::BLUEPRINT), &mut diagnostics);
     }
-    let written = raw::read(root.as_ref());
-    Document { source, root, written, found, intact }
+    let raw = raw::read(root.as_ref());
+    Document { source, root, raw, diagnostics, intact }
 }
 
 impl Document {
@@ -83,9 +83,9 @@ impl Document {
         &self.source.file
     }
 
-    /// What the text alone gave away, checks between values aside.
+    /// Returns the diagnostics from parsing, without cross-field validation.
     pub fn findings(&self) -> Findings {
-        self.found.clone().into_findings(&self.source.file)
+        self.diagnostics.clone().into_findings(&self.source.file)
     }
 
     /// Whether the text is YAML at all.
@@ -93,32 +93,35 @@ impl Document {
         self.root.is_some()
     }
 
-    /// The document as plain data; `None` if it is not YAML, or uses what blueprints do without.
+    /// Returns the document as JSON, or `None` if it is not YAML or uses unsupported YAML features.
     pub fn data(&self) -> Option<Value> {
         self.root.as_ref().and_then(raw::value)
     }
 
-    /// The document's findings, and what a later stage found wrong with its values.
+    /// Returns the document's diagnostics together with `problems` from a later stage.
     pub fn findings_with(&self, problems: &[Problem]) -> Findings {
-        let mut found = self.found.clone();
+        let mut diagnostics = self.diagnostics.clone();
         for problem in problems {
             let steps: Vec<Step<'_>> =
                 problem.keys.iter().map(|key| key.parse().map_or(Step::Key(key), Step::Item)).collect();
             let severity = if problem.code == Code::Advice { Severity::Warning } else { Severity::Error };
-            found.add(&self.source, || {
-                let remark = Remark::error(problem.code, self.value_at(&steps), &*problem.message);
-                Remark { severity, ..remark }.about(show(&steps)).maybe_hint(problem.hint.clone())
+            diagnostics.add(&self.source, || {
+                let diagnostic =
+                    SpanDiagnostic::error(problem.code, self.value_at(&steps), &*problem.message);
+                SpanDiagnostic { severity, ..diagnostic }
+                    .with_path(show(&steps))
+                    .maybe_hint(problem.hint.clone())
             });
         }
-        found.into_findings(&self.source.file)
+        diagnostics.into_findings(&self.source.file)
     }
 
-    pub(crate) fn written(&self) -> &Written {
-        &self.written
+    pub(crate) fn raw(&self) -> &RawBlueprint {
+        &self.raw
     }
 
-    pub(crate) fn found(&self) -> Found {
-        self.found.clone()
+    pub(crate) fn collected_diagnostics(&self) -> DiagnosticCollector {
+        self.diagnostics.clone()
     }
 
     pub(crate) fn source(&self) -> &Source {
@@ -135,12 +138,12 @@ impl Document {
         found.is_some()
     }
 
-    /// Where the value at `steps` is, or the closest place around it.
+    /// Returns the span of the value at `steps`, or the closest enclosing span.
     pub(crate) fn value_at(&self, steps: &[Step<'_>]) -> Span {
         self.locate(steps).1
     }
 
-    /// Where the key of the value at `steps` is, or the closest place around it.
+    /// Returns the span of the key at `steps`, or the closest enclosing span.
     pub(crate) fn key_at(&self, steps: &[Step<'_>]) -> Span {
         self.locate(steps).0
     }
@@ -154,7 +157,7 @@ impl Document {
                 Step::Item(item) => node.items().get(*item).map(|node| (node, None)),
             };
             let Some((value, key)) = next else { return at };
-            let value_at = validate::place(value, key);
+            let value_at = validate::diagnostic_span(value, key);
             at = (key.unwrap_or(value_at), value_at);
             node = value;
         }
@@ -164,14 +167,15 @@ impl Document {
 
 /// Whether `text` is a valid zone name.
 pub(crate) fn is_zone(text: &str) -> bool {
-    formats::Word::Zone.accepts(text)
+    formats::StringFormat::Zone.accepts(text)
 }
 
-/// The text of `bytes`, if it is text of a size that is worth reading.
-fn readable(file: &str, bytes: &[u8], found: &mut Found) -> Option<Source> {
+/// Decodes `bytes`, rejecting oversized input, invalid UTF-8 and invisible characters.
+fn decode_source(file: &str, bytes: &[u8], diagnostics: &mut DiagnosticCollector) -> Option<Source> {
     if bytes.len() > BYTES_LIMIT {
-        let message = format!("a blueprint has at most {} KiB; this file has more", BYTES_LIMIT / 1024);
-        found.add(&Source::new(file, ""), || Remark::error(Code::TooLarge, Span::at(0), message));
+        let message = format!("the file exceeds the blueprint size limit of {} KiB", BYTES_LIMIT / 1024);
+        diagnostics
+            .add(&Source::new(file, ""), || SpanDiagnostic::error(Code::TooLarge, Span::at(0), message));
         return None;
     }
     let text = match std::str::from_utf8(bytes) {
@@ -180,19 +184,19 @@ fn readable(file: &str, bytes: &[u8], found: &mut Found) -> Option<Source> {
             let valid = std::str::from_utf8(&bytes[..error.valid_up_to()]).unwrap_or_default();
             let byte = bytes.get(error.valid_up_to()).copied().unwrap_or_default();
             let source = Source::new(file, valid);
-            let message = format!("this is not UTF-8: the byte 0x{byte:02x} begins no character");
-            let remark = Remark::error(Code::BadText, Span::at(source.text.len()), message);
-            found.add(&source, || remark.hint("save the file as UTF-8"));
+            let message = format!("invalid UTF-8: unexpected byte 0x{byte:02x}");
+            let diagnostic = SpanDiagnostic::error(Code::BadText, Span::at(source.text.len()), message);
+            diagnostics.add(&source, || diagnostic.hint("save the file as UTF-8"));
             return None;
         }
     };
     let source = Source::new(file, text);
-    let refused = |c: char| is_unshowable(c) && !matches!(c, '\n' | '\r' | '\t');
+    let refused = |c: char| is_unprintable(c) && !matches!(c, '\n' | '\r' | '\t');
     if let Some((at, c)) = source.text.char_indices().find(|(_, c)| refused(*c)) {
-        let message =
-            format!("the invisible character U+{:04X} does not belong into a blueprint", u32::from(c));
-        let remark = Remark::error(Code::BadText, Span { start: at, end: at + c.len_utf8() }, message);
-        found.add(&source, || remark.hint("remove it, or write it as an escape in double quotes"));
+        let message = format!("the invisible character U+{:04X} is not allowed in a blueprint", u32::from(c));
+        let diagnostic =
+            SpanDiagnostic::error(Code::BadText, Span { start: at, end: at + c.len_utf8() }, message);
+        diagnostics.add(&source, || diagnostic.hint("remove it, or write it as an escape in double quotes"));
         return None;
     }
     Some(source)

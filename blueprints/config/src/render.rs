@@ -1,9 +1,12 @@
-//! From a component of the stack to the manifest of one node: templates and settings become plain text here.
+//! Renders a stack component into one node's manifest by expanding its templates and settings.
 //!
-//! A template sees `cluster.{id,name}`, `node.{name,role,address,group,labels}`, `masters` and `nodes` (lists of
-//! `{name,role,address,labels}`), `settings.*`, and the paths `store`, `config`, `pki`. A component whose templates do
-//! not mention `node.` is rendered once for all nodes of a role, which keeps rendering linear in nodes. What is read at the first
-//! start only sees its component's `members` as well, and whether the node joins what is `existing`; its place is `first`.
+//! Templates can use `cluster.{id,name}`, `node.{name,role,address,group,labels}`, `masters` and `nodes`
+//! (lists of `{name,role,address,labels}`), `settings.*`, and the paths `store`, `config` and `pki`.
+//! Bootstrap config templates also use the component's `members`, the flag `existing` (the node joins a
+//! running cluster), and their directory `first`.
+//!
+//! A component whose templates do not mention `node.` is rendered once per role, which keeps rendering linear
+//! in the number of nodes.
 
 mod members;
 mod script;
@@ -15,10 +18,10 @@ use std::sync::Arc;
 
 use castrum_model::call::{Call, Target};
 use castrum_model::manifest::{
-    ACTIVE_DIR, Assertion, Blob, Check, ComponentManifest, Digests, FIRST_DIR, FactManifest, FolderManifest,
-    HttpAssertion, MembershipManifest, OwnElement, PKI_DIR, Peer,
+    ACTIVE_DIR, Assertion, BOOTSTRAP_CONFIG_DIR, Blob, Check, ComponentManifest, DigestCache,
+    DirectoryManifest, HttpAssertion, MembershipManifest, OutputManifest, OwnElement, PKI_DIR, Peer,
 };
-use castrum_model::membership::Charters;
+use castrum_model::membership::MemberLists;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use castrum_model::network::{Port, Protocol};
 use handlebars::{Context, Handlebars};
@@ -27,7 +30,7 @@ use serde_json::{Value, json};
 use crate::blueprint::Blueprint;
 use crate::stack::{Component, Stack};
 
-/// Why a component cannot be rendered.
+/// An error while rendering a component.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RenderError {
     /// A template does not parse.
@@ -35,27 +38,27 @@ pub enum RenderError {
     Template {
         /// The template's path.
         path: String,
-        /// What is wrong with it.
+        /// The parser's error message.
         message: String,
     },
-    /// A template cannot be filled in.
-    #[error("component `{component}`, {place}: {message}")]
-    Fill {
+    /// A template fails to render.
+    #[error("component `{component}`, {location}: {message}")]
+    Render {
         /// The component.
         component: ComponentName,
-        /// Where in it.
-        place: String,
-        /// What is wrong.
+        /// The template or field of the component that failed.
+        location: String,
+        /// The template engine's error message.
         message: String,
     },
 }
 
-/// A node as templates see it.
+/// The template variables for one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeContext<'a> {
     /// Its name.
     pub name: &'a NodeName,
-    /// What it is for.
+    /// The node's role.
     pub role: Role,
     /// Its address inside the cluster.
     pub address: IpAddr,
@@ -74,28 +77,28 @@ impl NodeContext<'_> {
     }
 }
 
-/// The cluster as templates see it. Most components name masters at the most, so the list of all nodes is made when it
-/// is first asked for.
+/// The template variables for the cluster. The list of all nodes is built lazily, because most components
+/// need only the masters.
 #[derive(Debug)]
 pub struct ClusterContext<'a> {
     masters: Vec<Value>,
     all: &'a [NodeContext<'a>],
     nodes: OnceCell<Vec<Value>>,
-    charters: Option<&'a Charters>,
+    member_lists: Option<&'a MemberLists>,
 }
 
 impl<'a> ClusterContext<'a> {
-    /// Makes it from the nodes whose addresses are known, in order of name.
+    /// Creates the context from the nodes with known addresses, sorted by name.
     pub fn new(nodes: &'a [NodeContext<'a>]) -> Self {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
         let (masters, nodes_read) = (masters.map(NodeContext::value).collect(), OnceCell::new());
-        Self { masters, all: nodes, nodes: nodes_read, charters: None }
+        Self { masters, all: nodes, nodes: nodes_read, member_lists: None }
     }
 
-    /// The same with who the members of components are.
+    /// Adds the member lists of the components.
     #[must_use]
-    pub fn with_charters(self, charters: &'a Charters) -> Self {
-        Self { charters: Some(charters), ..self }
+    pub fn with_member_lists(self, member_lists: &'a MemberLists) -> Self {
+        Self { member_lists: Some(member_lists), ..self }
     }
 
     fn nodes(&self) -> &[Value] {
@@ -103,15 +106,15 @@ impl<'a> ClusterContext<'a> {
     }
 }
 
-/// How a component takes part in its membership on one node.
+/// A node's role in forming a component's cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
-    /// It has no membership.
+pub enum MembershipRole {
+    /// The component has no membership, or no bootstrap node has been chosen.
     None,
-    /// This node founds it.
-    Founder,
-    /// This node joins through the given founder.
-    Joiner(Peer),
+    /// This node bootstraps the cluster.
+    Bootstrap,
+    /// This node joins through the given bootstrap node.
+    Join(Peer),
 }
 
 /// A rendered component with its digest.
@@ -138,30 +141,30 @@ pub struct RenderInputs {
 #[derive(Debug, Clone)]
 pub struct ComponentInputs {
     /// How often the component's cluster has been bootstrapped.
-    pub founding: u64,
+    pub epoch: u64,
     /// The pinned bundle, if the component has one.
     pub bundle: Option<Blob>,
     /// Earlier bundles that a node must not roll back to.
-    pub left_for_good: BTreeSet<Digest>,
+    pub retired_bundles: BTreeSet<Digest>,
 }
 
 /// Renders the components of one stack with one blueprint's settings.
 #[derive(Debug, Clone)]
 pub struct Renderer {
     templates: Handlebars<'static>,
-    components: BTreeMap<ComponentName, Prepared>,
+    components: BTreeMap<ComponentName, PreparedComponent>,
     cluster: Value,
 }
 
 #[derive(Debug, Clone)]
-struct Prepared {
-    founding: u64,
+struct PreparedComponent {
+    epoch: u64,
     component: Component,
     wave: u32,
     bundle: Option<Blob>,
-    left_for_good: BTreeSet<Digest>,
+    retired_bundles: BTreeSet<Digest>,
     settings: Value,
-    by_node: bool,
+    is_per_node: bool,
     needs_nodes: bool,
 }
 
@@ -185,14 +188,14 @@ impl Renderer {
         let chosen = &blueprint.stack.settings;
         let components = stack.components.iter().map(|(name, component)| {
             let mentions = |word: &str| mentions(component, &stack.templates, word);
-            let prepared = Prepared {
-                founding: inputs.components[name].founding,
+            let prepared = PreparedComponent {
+                epoch: inputs.components[name].epoch,
                 component: component.clone(),
                 wave: stack.waves[name],
                 bundle: inputs.components[name].bundle.clone(),
-                left_for_good: inputs.components[name].left_for_good.clone(),
+                retired_bundles: inputs.components[name].retired_bundles.clone(),
                 settings: merged_settings(component, chosen.get(name.as_str())),
-                by_node: mentions("node.") || !component.first.is_empty(),
+                is_per_node: mentions("node.") || !component.bootstrap_config.is_empty(),
                 needs_nodes: mentions("nodes"),
             };
             (name.clone(), prepared)
@@ -206,78 +209,78 @@ impl Renderer {
         &self.components[name].component.requires
     }
 
-    /// Whether a majority of `name`'s nodes is enough for what requires it.
+    /// Whether dependents of `name` need only a majority of its nodes to be healthy.
     pub fn is_quorum(&self, name: &ComponentName) -> bool {
         self.components[name].component.quorum
     }
 
-    /// Whether `name` has a membership, which exactly one node founds.
+    /// Whether `name` forms a cluster that exactly one node bootstraps.
     pub fn has_membership(&self, name: &ComponentName) -> bool {
         self.components[name].component.membership.is_some()
     }
 
-    /// Which founding of its membership is the present one.
-    pub fn founding(&self, name: &ComponentName) -> u64 {
-        self.components[name].founding
+    /// Returns the current bootstrap epoch of `name`.
+    pub fn epoch(&self, name: &ComponentName) -> u64 {
+        self.components[name].epoch
     }
 
     /// Sets the epoch of a component that is bootstrapped again.
     pub fn set_epoch(&mut self, name: &ComponentName, epoch: u64) {
         if let Some(prepared) = self.components.get_mut(name) {
-            prepared.founding = epoch;
+            prepared.epoch = epoch;
         }
     }
 
-    /// Whether `name` has workload that can be kept from single nodes.
+    /// Whether `name` supports cordoning and draining nodes.
     pub fn has_availability(&self, name: &ComponentName) -> bool {
         self.components[name].component.availability.is_some()
     }
 
-    /// The roles that carry `name`.
+    /// The roles that run `name`.
     pub fn roles(&self, name: &ComponentName) -> &BTreeSet<Role> {
         &self.components[name].component.roles
     }
 
-    /// The files of `name`.
+    /// The pinned bundle of `name`.
     pub fn bundle(&self, name: &ComponentName) -> Option<&Blob> {
         self.components[name].bundle.as_ref()
     }
 
-    /// The files of those versions of `name` that no node goes back to once all have left them.
-    pub fn left_for_good(&self, name: &ComponentName) -> &BTreeSet<Digest> {
-        &self.components[name].left_for_good
+    /// Earlier bundles of `name` that no node may roll back to once all nodes have been upgraded.
+    pub fn retired_bundles(&self, name: &ComponentName) -> &BTreeSet<Digest> {
+        &self.components[name].retired_bundles
     }
 
-    /// The place of `name` in the boot order, from 1.
+    /// The wave of `name` in the boot order, starting at 1.
     pub fn wave(&self, name: &ComponentName) -> u32 {
         self.components[name].wave
     }
 
-    /// Whether its config names every node of the cluster.
+    /// Whether the templates of `name` use the list of all nodes.
     pub fn needs_nodes(&self, name: &ComponentName) -> bool {
         self.components[name].needs_nodes
     }
 
-    /// Whether `name` has a process of its own, and with it a log.
+    /// Whether `name` has a systemd unit, and therefore a log.
     pub fn has_process(&self, name: &ComponentName) -> bool {
         self.components.get(name).is_some_and(|c| c.component.unit.is_some())
     }
 
-    /// How many seconds lie between two runs of each check of `name` that is ok.
+    /// Returns the interval in seconds of each check of `name`, which applies while the check passes.
     pub fn check_intervals(&self, name: &ComponentName) -> BTreeMap<&str, u32> {
         let checks = self.components.get(name).into_iter().flat_map(|c| &c.component.checks);
         checks.map(|check| (check.name.as_str(), check.every)).collect()
     }
 
-    /// What the templates of `name` see on one node.
+    /// Builds the template variables of `name` for one node.
     fn context(&self, name: &ComponentName, node: &NodeContext<'_>, cluster: &ClusterContext<'_>) -> Context {
-        let Prepared { settings, needs_nodes, .. } = &self.components[name];
+        let PreparedComponent { settings, needs_nodes, .. } = &self.components[name];
         let active = format!("{ACTIVE_DIR}/{name}");
         let (members, existing) = cluster.members(name, node);
         Context::from(json!({
             "members": members,
             "existing": existing,
-            "first": format!("{FIRST_DIR}/{name}"),
+            "bootstrapConfig": format!("{BOOTSTRAP_CONFIG_DIR}/{name}"),
             "cluster": self.cluster,
             "node": node.value(),
             "masters": cluster.masters,
@@ -289,18 +292,18 @@ impl Renderer {
         }))
     }
 
-    /// The checks of `name` that are asked on masters before and after each change of one, with what holds when they are ok.
-    pub fn checks_for_changes(&self, name: &ComponentName) -> impl Iterator<Item = (&str, &str)> {
+    /// Returns the name and description of each upgrade gate of `name` that runs on masters.
+    pub fn upgrade_gates(&self, name: &ComponentName) -> impl Iterator<Item = (&str, &str)> {
         let checks = self.components.get(name).into_iter().flat_map(|c| &c.component.checks);
-        let asked =
-            checks.filter(|c| c.for_changes && (c.roles.is_empty() || c.roles.contains(&Role::Master)));
-        asked.map(|check| (check.name.as_str(), check.description.as_str()))
+        let gates =
+            checks.filter(|c| c.upgrade_gate && (c.roles.is_empty() || c.roles.contains(&Role::Master)));
+        gates.map(|check| (check.name.as_str(), check.description.as_str()))
     }
 
-    /// Whether a check of `name` says something of its health.
-    pub fn is_of_health(&self, name: &ComponentName, check: &str) -> bool {
+    /// Whether `check` counts towards the health of `name`. Upgrade gates do not.
+    pub fn is_health_check(&self, name: &ComponentName, check: &str) -> bool {
         let checks = self.components.get(name).into_iter().flat_map(|c| &c.component.checks);
-        !checks.filter(|known| known.for_changes).any(|known| known.name == check)
+        !checks.filter(|declared| declared.upgrade_gate).any(|declared| declared.name == check)
     }
 
     /// Every component, in order of name.
@@ -308,37 +311,37 @@ impl Renderer {
         self.components.keys()
     }
 
-    /// Renders components for one state of the cluster, each distinct result once.
+    /// Starts a rendering session for one cluster state. The session caches results that nodes share.
     pub fn session<'a>(&'a self, cluster: &'a ClusterContext<'a>) -> Session<'a> {
         Session { renderer: self, cluster, shared: BTreeMap::new() }
     }
 }
 
-/// Rendering against one state of the cluster.
+/// Renders components for one cluster state and caches results that nodes share.
 #[derive(Debug)]
 pub struct Session<'a> {
     renderer: &'a Renderer,
     cluster: &'a ClusterContext<'a>,
-    shared: BTreeMap<(ComponentName, Role, Part), Rendered>,
+    shared: BTreeMap<(ComponentName, Role, MembershipRole), Rendered>,
 }
 
 impl Session<'_> {
-    /// The component `name` as `node` shall run it.
+    /// Renders the component `name` for `node`.
     pub fn render(
         &mut self,
         name: &ComponentName,
         node: &NodeContext<'_>,
-        part: Part,
+        membership_role: MembershipRole,
     ) -> Result<Rendered, RenderError> {
         let prepared = &self.renderer.components[name];
-        if prepared.by_node {
-            return self.render_one(name, node, part);
+        if prepared.is_per_node {
+            return self.render_one(name, node, membership_role);
         }
-        let key = (name.clone(), node.role, part.clone());
+        let key = (name.clone(), node.role, membership_role.clone());
         if let Some(rendered) = self.shared.get(&key) {
             return Ok(rendered.clone());
         }
-        let rendered = self.render_one(name, node, part)?;
+        let rendered = self.render_one(name, node, membership_role)?;
         self.shared.insert(key, rendered.clone());
         Ok(rendered)
     }
@@ -347,53 +350,55 @@ impl Session<'_> {
         &self,
         name: &ComponentName,
         node: &NodeContext<'_>,
-        part: Part,
+        membership_role: MembershipRole,
     ) -> Result<Rendered, RenderError> {
-        let Prepared { component, wave, bundle, founding, .. } = &self.renderer.components[name];
+        let PreparedComponent { component, wave, bundle, epoch, .. } = &self.renderer.components[name];
         let context = self.renderer.context(name, node, self.cluster);
-        let fill = Fill { templates: &self.renderer.templates, component: name, context: &context };
+        let expander =
+            TemplateExpander { templates: &self.renderer.templates, component: name, context: &context };
         let local = |required: &&ComponentName| {
             self.renderer.components[*required].component.roles.contains(&node.role)
         };
-        let rendered = |(path, template): (&String, &String)| Ok((path.clone(), fill.file(template)?));
-        let (config, first) = (component.config.iter().map(rendered), component.first.iter().map(rendered));
+        let rendered = |(path, template): (&String, &String)| Ok((path.clone(), expander.file(template)?));
+        let (config, bootstrap_config) =
+            (component.config.iter().map(rendered), component.bootstrap_config.iter().map(rendered));
         let manifest = ComponentManifest {
             name: name.clone(),
             wave: *wave,
             requires: component.requires.iter().filter(local).cloned().collect(),
             bundle: bundle.clone(),
             account: component.account.clone(),
-            folders: folders(component),
+            directories: directories(component),
             config: config.collect::<Result<_, RenderError>>()?,
             reload: component.reload.clone(),
-            first: first.collect::<Result<_, RenderError>>()?,
-            unit: component.unit.as_ref().map(|template| fill.file(template)).transpose()?,
-            membership: fill.membership(component, part, *founding)?,
-            facts: fill.facts(component)?,
-            checks: fill.checks(component, node.role)?,
+            bootstrap_config: bootstrap_config.collect::<Result<_, RenderError>>()?,
+            unit: component.unit.as_ref().map(|template| expander.file(template)).transpose()?,
+            membership: expander.membership(component, membership_role, *epoch)?,
+            outputs: expander.outputs(component)?,
+            checks: expander.checks(component, node.role)?,
             restore: None,
             availability: component.availability.clone(),
             credentials: None,
             digest: Digest::of(b""),
-            digests: Digests::default(),
+            digests: DigestCache::default(),
         };
-        let manifest = manifest.sealed();
+        let manifest = manifest.with_digest();
         let digest = manifest.digest.clone();
         Ok(Rendered { manifest: Arc::new(manifest), digest })
     }
 }
 
-/// Fills in the templates of one component for one node.
-struct Fill<'a> {
+/// Expands the templates of one component for one node.
+struct TemplateExpander<'a> {
     templates: &'a Handlebars<'static>,
     component: &'a ComponentName,
     context: &'a Context,
 }
 
-impl Fill<'_> {
-    fn error(&self, place: &str, message: &impl ToString) -> RenderError {
+impl TemplateExpander<'_> {
+    fn error(&self, location: &str, message: &impl ToString) -> RenderError {
         let (component, message) = (self.component.clone(), message.to_string());
-        RenderError::Fill { component, place: place.to_owned(), message }
+        RenderError::Render { component, location: location.to_owned(), message }
     }
 
     fn file(&self, template: &str) -> Result<String, RenderError> {
@@ -402,91 +407,95 @@ impl Fill<'_> {
             .map_err(|error| self.error(template, &error))
     }
 
-    fn text(&self, place: &str, text: &str) -> Result<String, RenderError> {
+    fn text(&self, location: &str, text: &str) -> Result<String, RenderError> {
         if !text.contains("{{") {
             return Ok(text.to_owned());
         }
-        self.templates.render_with_context(text, self.context).map_err(|error| self.error(place, &error))
+        self.templates.render_with_context(text, self.context).map_err(|error| self.error(location, &error))
     }
 
-    fn value(&self, place: &str, value: &Value) -> Result<Value, RenderError> {
+    fn value(&self, location: &str, value: &Value) -> Result<Value, RenderError> {
         Ok(match value {
-            Value::String(text) => Value::String(self.text(place, text)?),
+            Value::String(text) => Value::String(self.text(location, text)?),
             Value::Array(items) => {
-                Value::Array(items.iter().map(|item| self.value(place, item)).collect::<Result<_, _>>()?)
+                Value::Array(items.iter().map(|item| self.value(location, item)).collect::<Result<_, _>>()?)
             }
             Value::Object(map) => {
-                let filled = map.iter().map(|(key, item)| Ok((key.clone(), self.value(place, item)?)));
+                let filled = map.iter().map(|(key, item)| Ok((key.clone(), self.value(location, item)?)));
                 Value::Object(filled.collect::<Result<_, RenderError>>()?)
             }
             other => other.clone(),
         })
     }
 
-    fn assertion(&self, place: &str, assertion: &Assertion) -> Result<Assertion, RenderError> {
+    fn assertion(&self, location: &str, assertion: &Assertion) -> Result<Assertion, RenderError> {
         Ok(match assertion {
             Assertion::Http(http) => Assertion::Http(HttpAssertion {
-                url: self.text(place, &http.url)?,
-                equals: http.equals.as_ref().map(|value| self.value(place, value)).transpose()?,
-                body: http.body.as_ref().map(|value| self.value(place, value)).transpose()?,
-                own: http.own.as_ref().map(|own| self.own(place, own)).transpose()?.map(Box::new),
+                url: self.text(location, &http.url)?,
+                equals: http.equals.as_ref().map(|value| self.value(location, value)).transpose()?,
+                body: http.body.as_ref().map(|value| self.value(location, value)).transpose()?,
+                own: http.own.as_ref().map(|own| self.own_element(location, own)).transpose()?.map(Box::new),
                 ..http.clone()
             }),
-            Assertion::Tcp(address) => Assertion::Tcp(self.text(place, address)?),
+            Assertion::Tcp(address) => Assertion::Tcp(self.text(location, address)?),
             Assertion::Exec(words) => {
-                Assertion::Exec(words.iter().map(|word| self.text(place, word)).collect::<Result<_, _>>()?)
+                Assertion::Exec(words.iter().map(|word| self.text(location, word)).collect::<Result<_, _>>()?)
             }
         })
     }
 
-    fn own(&self, place: &str, own: &OwnElement) -> Result<OwnElement, RenderError> {
-        Ok(OwnElement { at: own.at.clone(), equals: self.text(place, &own.equals)? })
+    fn own_element(&self, location: &str, own: &OwnElement) -> Result<OwnElement, RenderError> {
+        Ok(OwnElement { at: own.at.clone(), equals: self.text(location, &own.equals)? })
     }
 
-    fn call(&self, place: &str, call: &Call) -> Result<Call, RenderError> {
-        let target = Target { url: self.text(place, &call.target.url)?, socket: call.target.socket.clone() };
-        let body = call.body.as_ref().map(|body| self.value(place, body)).transpose()?;
+    fn call(&self, location: &str, call: &Call) -> Result<Call, RenderError> {
+        let target =
+            Target { url: self.text(location, &call.target.url)?, socket: call.target.socket.clone() };
+        let body = call.body.as_ref().map(|body| self.value(location, body)).transpose()?;
         Ok(Call { target, body, method: call.method.clone(), accept: call.accept.clone() })
     }
 
     fn membership(
         &self,
         component: &Component,
-        part: Part,
-        founding: u64,
+        membership_role: MembershipRole,
+        epoch: u64,
     ) -> Result<Option<MembershipManifest>, RenderError> {
         let Some(membership) = &component.membership else { return Ok(None) };
-        let chosen = part != Part::None;
-        let (calls, facts_from): (&[Call], _) = match part {
-            Part::Joiner(founder) => (&membership.join, Some(founder)),
-            Part::Founder => (&membership.found, None),
-            Part::None => (&[], None),
+        let chosen = membership_role != MembershipRole::None;
+        let (calls, outputs_from): (&[Call], _) = match membership_role {
+            MembershipRole::Join(bootstrap_node) => (&membership.join, Some(bootstrap_node)),
+            MembershipRole::Bootstrap => (&membership.bootstrap, None),
+            MembershipRole::None => (&[], None),
         };
-        // As long as nobody is chosen, whoever is a member stays one, and founds nothing.
-        let founding = if chosen { founding } else { founding.saturating_sub(1) };
-        let anew = chosen && founding > 0;
-        // Whoever joins may have to begin again.
-        let leave: &[Call] = if anew || facts_from.is_some() { &membership.leave } else { &[] };
+        // Until a bootstrap node is chosen, use the previous epoch, so that existing members stay members and
+        // no node bootstraps.
+        let epoch = if chosen { epoch } else { epoch.saturating_sub(1) };
+        let is_rebootstrap = chosen && epoch > 0;
+        // A joining node may have to leave and retry.
+        let leave: &[Call] = if is_rebootstrap || outputs_from.is_some() { &membership.leave } else { &[] };
         let filled = |calls: &[Call]| -> Result<Vec<Call>, RenderError> {
             calls.iter().map(|call| self.call("membership", call)).collect()
         };
         let (calls, leave) = (filled(calls)?, filled(leave)?);
         let member = self.assertion("membership.member", &membership.member)?;
-        let tcp =
-            component.ports.iter().filter(|port| port.protocol == Protocol::Tcp && anew && !leave.is_empty());
+        let tcp = component
+            .ports
+            .iter()
+            .filter(|port| port.protocol == Protocol::Tcp && is_rebootstrap && !leave.is_empty());
         let ports = tcp.map(|port| Port { number: port.number, protocol: port.protocol }).collect();
-        Ok(Some(MembershipManifest { member, calls, facts_from, founding, leave, ports }))
+        Ok(Some(MembershipManifest { member, calls, outputs_from, epoch, leave, ports }))
     }
 
-    fn facts(&self, component: &Component) -> Result<BTreeMap<String, FactManifest>, RenderError> {
-        let facts = component.facts.iter().map(|(name, fact)| {
-            let call = self.call(&format!("facts.{name}"), &fact.call)?;
+    fn outputs(&self, component: &Component) -> Result<BTreeMap<String, OutputManifest>, RenderError> {
+        let outputs = component.outputs.iter().map(|(name, output)| {
+            let call = self.call(&format!("facts.{name}"), &output.call)?;
             Ok((
                 name.clone(),
-                FactManifest { call, pointer: fact.pointer.clone(), roles: fact.roles.clone() },
+                OutputManifest { call, pointer: output.pointer.clone(), roles: output.roles.clone() },
             ))
         });
-        facts.collect()
+        outputs.collect()
     }
 
     fn checks(&self, component: &Component, role: Role) -> Result<Vec<Check>, RenderError> {
@@ -498,26 +507,27 @@ impl Fill<'_> {
                 assert: self.assertion(&format!("checks.{}", check.name), &check.assert)?,
                 every: check.every,
                 timeout: check.timeout,
-                for_changes: check.for_changes,
+                upgrade_gate: check.upgrade_gate,
             })
         });
         checks.collect()
     }
 }
 
-fn folders(component: &Component) -> Vec<FolderManifest> {
-    let owner = |folder: &crate::stack::Folder| {
-        folder.owner.clone().or_else(|| component.account.clone()).unwrap_or_else(|| "root".to_owned())
+fn directories(component: &Component) -> Vec<DirectoryManifest> {
+    let owner = |dir: &crate::stack::DataDirectory| {
+        dir.owner.clone().or_else(|| component.account.clone()).unwrap_or_else(|| "root".to_owned())
     };
-    let made = component.folders.iter().map(|folder| FolderManifest {
-        path: folder.path.clone(),
-        owner: owner(folder),
-        mode: u32::from_str_radix(&folder.mode, 8).unwrap_or(0o755),
+    let manifests = component.directories.iter().map(|dir| DirectoryManifest {
+        path: dir.path.clone(),
+        owner: owner(dir),
+        mode: u32::from_str_radix(&dir.mode, 8).unwrap_or(0o755),
     });
-    made.collect()
+    manifests.collect()
 }
 
-/// The texts with placeholders that stand in the component itself; each is parsed once, under its own text as a name.
+/// Collects the template strings inlined in the component. Each is parsed once and registered under its own
+/// text.
 fn inline_templates(component: &Component) -> BTreeSet<String> {
     fn collect(value: &Value, texts: &mut BTreeSet<String>) {
         match value {
@@ -529,7 +539,7 @@ fn inline_templates(component: &Component) -> BTreeSet<String> {
             _ => {}
         }
     }
-    let parts = json!([component.checks, component.membership, component.facts]);
+    let parts = json!([component.checks, component.membership, component.outputs]);
     let mut texts = BTreeSet::new();
     collect(&parts, &mut texts);
     texts
@@ -537,14 +547,14 @@ fn inline_templates(component: &Component) -> BTreeSet<String> {
 
 /// Whether a template, check or call of the component mentions `word` inside a `{{ }}`.
 fn mentions(component: &Component, templates: &BTreeMap<String, String>, word: &str) -> bool {
-    let paths = component.config.values().chain(component.first.values()).chain(&component.unit);
+    let paths = component.config.values().chain(component.bootstrap_config.values()).chain(&component.unit);
     let files = paths.filter_map(|path| templates.get(path));
-    let data = serde_json::to_string(&(&component.checks, &component.membership, &component.facts))
+    let data = serde_json::to_string(&(&component.checks, &component.membership, &component.outputs))
         .expect("a component is plain data");
     files.map(String::as_str).chain([data.as_str()]).any(|text| mentions_in(text, word))
 }
 
-/// Whether `text` mentions `word` inside a `{{ }}`; a word that ends with a dot stands for all that begins with it.
+/// Whether `text` mentions `word` inside a `{{ }}`. A word that ends with a dot matches as a prefix.
 pub fn mentions_in(text: &str, word: &str) -> bool {
     text.split("{{").skip(1).any(|rest| {
         let inside = rest.split("}}").next().unwrap_or_default();

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::settings::{SettingProblem, check_range, suggestion};
 use serde_json::Value;
 
-use crate::blueprint::StackChoice;
+use crate::blueprint::StackConfig;
 use crate::document::{Code, Problem, is_zone};
 use crate::stack::{Source, Stack};
 
@@ -30,12 +30,12 @@ pub fn check_site(settings: &BTreeMap<String, Value>) -> Vec<SettingProblem> {
 }
 
 /// Checks `stack.settings` and `stack.componentReleases` against the stack.
-pub fn check_stack(choice: &StackChoice, stack: &Stack) -> Vec<Problem> {
+pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
     let mut problems = Vec::new();
     let packaged = stack.components.iter().filter(|(_, known)| matches!(known.source, Some(Source::Deb(_))));
     let packaged: Vec<&str> = packaged.map(|(name, _)| name.as_str()).collect();
     for name in choice.releases.keys().filter(|name| !packaged.contains(&name.as_str())) {
-        let message = format!("the stack has no component `{name}` that is made of packages");
+        let message = format!("the stack has no component `{name}` that is built from packages");
         let problem = SettingProblem::new(name, message, suggestion(name, &packaged));
         problems.push(locate(problem, &["stack", "componentReleases"]));
     }
@@ -54,8 +54,8 @@ pub fn check_stack(choice: &StackChoice, stack: &Stack) -> Vec<Problem> {
         let unknown = SettingProblem::unknown(&format!("component `{name}`"), values, &known);
         let malformed =
             values.iter().filter_map(|(key, value)| component.settings.get(key)?.check(key, value));
-        let found = unknown.into_iter().chain(malformed);
-        problems.extend(found.map(|problem| locate(problem, &["stack", "settings", name])));
+        let invalid = unknown.into_iter().chain(malformed);
+        problems.extend(invalid.map(|problem| locate(problem, &["stack", "settings", name])));
     }
     problems
 }

@@ -1,7 +1,8 @@
-//! A stack as data: the components that make the platform, read from `stack.yaml` and the templates beside it.
+//! Parses and validates a stack: the platform's components, defined by `stack.yaml` and its templates.
 //!
-//! From this one description are computed the boot waves, firewall rules, port preflight, checks and documentation. A
-//! [`StackFiles`] is the text of the folder; [`Stack::read`] checks all of it and returns every finding at once.
+//! Boot waves, firewall rules, port preflight, checks and documentation are all derived from this definition.
+//! [`StackFiles`] holds the contents of the stack directory. [`Stack::read`] validates them and returns all
+//! errors at once.
 
 mod backup;
 mod changes;
@@ -19,32 +20,32 @@ use castrum_model::call::Call;
 use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::network::{Port, Protocol};
-use castrum_model::preflight::ComponentDemands;
+use castrum_model::preflight::ComponentRequirements;
 use castrum_model::status::UNIT_CHECK;
-pub use changes::{Class, Undo};
-pub use custom_checks::{own_check_file, own_check_name};
+pub use changes::{ChangeClass, Reversibility};
+pub use custom_checks::{custom_check_file, custom_check_name};
 pub use members::MemberScripts;
 use serde::{Deserialize, Serialize};
 pub use setting::{Setting, SettingType};
-pub use versions::{PROGRAM, Step, VersionRule};
+pub use versions::{NEW_BINARY_REASON, VersionRule, VersionStep};
 
-/// The files of a stack's folder: relative path to text. `stack.yaml` is one of them.
+/// The files of a stack directory, including `stack.yaml`, by relative path.
 pub type StackFiles = BTreeMap<String, String>;
 
-/// A versioned set of components that makes the platform.
+/// A versioned set of components that form the platform.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Stack {
     /// The stack's name.
     pub name: String,
     /// Its version.
     pub version: String,
-    /// What it is, in a sentence.
+    /// A one-sentence description.
     pub description: String,
     /// Packages that every node's operating system provides and that are never shipped.
     pub provided: BTreeSet<String>,
     /// The components.
     pub components: BTreeMap<ComponentName, Component>,
-    /// The place of each component in the boot order, from 1: one more than the highest of what it requires.
+    /// The boot wave of each component, starting at 1: one more than the highest wave of its dependencies.
     pub waves: BTreeMap<ComponentName, u32>,
     /// The templates that components name, by path.
     pub templates: BTreeMap<String, String>,
@@ -68,100 +69,103 @@ struct StackDocument {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Component {
-    /// Which part of the platform layer it belongs to.
+    /// The platform category.
     pub category: Category,
-    /// What it is, in a sentence.
+    /// A one-sentence description.
     pub description: String,
-    /// The roles whose nodes carry it.
+    /// The roles whose nodes run the component.
     pub roles: BTreeSet<Role>,
-    /// The components whose checks must be ok before it is started, on every node that carries them.
+    /// The components that must be healthy, on every node that runs them, before this one starts.
     #[serde(default)]
     pub requires: BTreeSet<ComponentName>,
-    /// Whether a majority of its nodes is enough for what requires it (a quorum store), or all of them are needed.
+    /// Whether dependents need only a majority of this component's nodes to be healthy, rather than all.
     #[serde(default)]
     pub quorum: bool,
-    /// Where its files come from; without one it has none of its own.
+    /// The source of the component's files, if it has any.
     #[serde(default)]
     pub source: Option<Source>,
-    /// The system account that it runs as; root without one.
+    /// The system account that runs the component. Defaults to root.
     #[serde(default)]
     pub account: Option<String>,
-    /// Data folders that are made before it starts and never removed by an upgrade.
+    /// Data directories, which are created before the first start and survive upgrades.
     #[serde(default)]
-    pub folders: Vec<Folder>,
+    pub directories: Vec<DataDirectory>,
     /// The ports that it listens on.
     #[serde(default)]
     pub ports: Vec<ServicePort>,
-    /// What it asks of the machine.
+    /// The component's requirements on the machine.
     #[serde(default)]
-    pub demands: ComponentDemands,
-    /// What a blueprint may set, by name.
+    pub requirements: ComponentRequirements,
+    /// The settings that a blueprint may override, by name.
     #[serde(default)]
     pub settings: BTreeMap<String, Setting>,
     /// Config files: the path in the component's config tree to the path of its template.
     #[serde(default)]
     pub config: BTreeMap<String, String>,
-    /// Those of its config files that its process reads again when its unit is reloaded: a change of nothing but these restarts
-    /// nothing.
+    /// The config files that the process re-reads when its unit is reloaded. Changing only these causes no
+    /// restart.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub reload: BTreeSet<String>,
-    /// Files that are read when the process is started for the first time, and never after: path to the path of its template. They
-    /// lie beside the config, under `{{first}}`, and what they say of members changes without a restart of anybody.
+    /// Files that the process reads only on its first start, as a map from file path to template path. They
+    /// are installed under `{{bootstrapConfig}}`, and changes to them, such as a new member list, cause no restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub first: BTreeMap<String, String>,
-    /// The path of the template of its systemd unit; without one it has no process of its own.
+    pub bootstrap_config: BTreeMap<String, String>,
+    /// The path of the systemd unit template. Without one, the component has no process.
     #[serde(default)]
     pub unit: Option<String>,
-    /// How it becomes part of the cluster, where that takes more than starting it.
+    /// The calls that bootstrap or join the component's cluster, if starting it is not enough.
     #[serde(default)]
     pub membership: Option<Membership>,
-    /// How its members are changed while it runs, on masters; without it, they cannot be.
+    /// The scripts that add and remove masters as members at run time. Without them, the membership is fixed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<MemberScripts>,
-    /// Cluster-internal values that nodes with the component hand to peers of the given roles.
+    /// Cluster-internal values that the component's nodes serve to peers of the given roles.
     #[serde(default)]
-    pub facts: BTreeMap<String, FactSource>,
-    /// What must hold for it to count as healthy, beside its unit being active.
+    pub outputs: BTreeMap<String, OutputSource>,
+    /// The health checks, in addition to the unit being active.
     #[serde(default)]
     pub checks: Vec<CheckTemplate>,
-    /// How its data is backed up; without it, it is not.
+    /// The backup scripts. Without them, the component is not backed up.
     #[serde(default)]
     pub backup: Option<BackupScripts>,
-    /// What a change of it means, where that cannot be told from where something is read.
+    /// Rules that classify changes whose impact cannot be inferred from the templates.
     #[serde(default)]
     pub changes: ChangeRules,
-    /// How its workload is kept from single nodes, and sent away, where it has any.
+    /// The calls that cordon and drain a node, if the component runs workloads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityCalls>,
 }
 
-/// What changes of a component mean. All else is told by who reads it: what a process reads is a restart, or a
-/// reload if it says so, what is read only at the founding is forbidden, and what only checks read is taken up while the process goes on.
+/// Explicit rules for classifying changes to a component.
+///
+/// Without a rule, the class depends on where a value is used. Process configuration causes a restart, or a
+/// reload if declared. A change to bootstrap-only values is forbidden. Values that only checks use are
+/// applied live.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct ChangeRules {
-    /// By setting.
+    /// Rules by setting name.
     #[serde(default)]
     pub settings: BTreeMap<String, SettingRule>,
-    /// Which versions it may go to from which; without this, any.
+    /// The allowed version transitions. By default, all are allowed.
     #[serde(default)]
     pub versions: Option<VersionRule>,
-    /// What it means that its membership would be founded otherwise; forbidden if left out.
+    /// The class of a change to the bootstrap calls. Defaults to forbidden.
     #[serde(default)]
-    pub founding: Option<Class>,
+    pub bootstrap: Option<ChangeClass>,
 }
 
-/// What the change of a setting means.
+/// The impact of changing a setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct SettingRule {
-    /// What it takes; by who reads the setting, if left out.
+    /// The change class. If omitted, it is inferred from where the setting is used.
     #[serde(default)]
-    pub class: Option<Class>,
-    /// How far it can be undone.
+    pub class: Option<ChangeClass>,
+    /// Whether the change can be rolled back.
     #[serde(default)]
-    pub undo: Undo,
-    /// Why, in a sentence.
+    pub undo: Reversibility,
+    /// A one-sentence explanation for users.
     pub reason: String,
 }
 
@@ -169,21 +173,21 @@ pub struct SettingRule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Category {
-    /// Who is in the cluster, and its shared state.
+    /// Cluster membership and shared state.
     ClusterManagement,
-    /// What runs where.
+    /// Workload scheduling.
     ContainerOrchestration,
-    /// What runs it.
+    /// Container runtimes.
     ContainerRuntimes,
-    /// What is recorded about it.
+    /// Logging and metrics.
     LoggingAndMetrics,
-    /// How it is reached.
+    /// Networking and ingress.
     Networking,
-    /// Where software comes from.
+    /// Software distribution.
     PackageManagement,
-    /// Who may do what.
+    /// Identity, access control and security.
     IamAndSecurity,
-    /// Where data stays.
+    /// Persistent storage.
     Storage,
 }
 
@@ -193,9 +197,9 @@ pub enum Category {
 pub enum Source {
     /// Debian packages with their library closure, resolved through the machine's own apt configuration.
     Deb(DebSource),
-    /// An archive by address, pinned by its digest.
+    /// An archive from a URL, pinned by its digest.
     Tarball(TarballSource),
-    /// A file of the stack's own folder.
+    /// A file in the stack directory.
     File(FileSource),
 }
 
@@ -203,19 +207,20 @@ pub enum Source {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct DebSource {
-    /// The packages asked for; what they depend on comes along, but for what the stack lists as provided.
+    /// The packages to include, with their dependencies, except those that the stack lists as `provided`.
     pub packages: BTreeSet<String>,
-    /// Further packages that are not to come along.
+    /// Additional dependencies to exclude.
     #[serde(default)]
     pub without: BTreeSet<String>,
-    /// Those of the packages that are always taken from the release that nodes run, whatever other one is named: what needs a
-    /// newer C library than nodes have does not run there.
+    /// Packages that always come from the release that the nodes run, because a build against a newer C
+    /// library would not run there.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub native: BTreeSet<String>,
-    /// What is asked for beside, where packages are taken from the release of that name.
+    /// Additional packages, keyed by the distribution release that needs them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub also: BTreeMap<String, BTreeSet<String>>,
-    /// Links to make in the bundle, path to target (package scripts, which would make them, are not run).
+    /// Symlinks to create in the bundle, from path to target. Maintainer scripts, which would create them,
+    /// are not run.
     #[serde(default)]
     pub links: BTreeMap<String, String>,
     /// Only paths under these prefixes are kept; empty: all.
@@ -226,11 +231,11 @@ pub struct DebSource {
     pub drop: BTreeSet<String>,
 }
 
-/// An archive by address.
+/// An archive from a URL.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct TarballSource {
-    /// Where it is: `https://`, `http://` or `file://`. Its content is trusted by the digest, not by the address.
+    /// An `https://`, `http://` or `file://` URL. The content is verified against the digest.
     pub url: String,
     /// The digest of the archive as it is served.
     pub sha256: Digest,
@@ -239,26 +244,26 @@ pub struct TarballSource {
     pub strip: u32,
 }
 
-/// A file of the stack's own folder.
+/// A file in the stack directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct FileSource {
-    /// Its path in the stack's folder.
+    /// The path relative to the stack directory.
     pub path: String,
-    /// Where it lands in the component's store folder.
+    /// The destination path in the component's store directory.
     pub target: String,
-    /// Whether it is a program.
+    /// Whether the file is executable.
     #[serde(default)]
     pub executable: bool,
 }
 
-/// A data folder.
+/// A component's data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Folder {
+pub struct DataDirectory {
     /// An absolute path.
     pub path: String,
-    /// The owner; the component's account if left out, else root.
+    /// The owner. Defaults to the component's account, or root if there is none.
     #[serde(default)]
     pub owner: Option<String>,
     /// The mode in octal, as in `0750`.
@@ -278,50 +283,51 @@ pub struct ServicePort {
     pub number: u16,
     /// The transport protocol.
     pub protocol: Protocol,
-    /// Who may reach it.
-    pub from: Reach,
-    /// What it is for, in a few words.
+    /// The sources that may connect.
+    pub from: PortScope,
+    /// A short description of the port's purpose.
     pub purpose: String,
 }
 
-/// Who may reach a port.
+/// The sources that may connect to a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Reach {
+pub enum PortScope {
     /// The node itself only.
     Node,
     /// Masters.
     Masters,
     /// Every node of the cluster.
     Cluster,
-    /// People and programs outside the cluster: the admin zone on masters, everybody on public agents.
+    /// Clients outside the cluster: the admin zone on masters, and any address on public agents.
     Outside,
 }
 
-/// How a component becomes part of the cluster: founded once on one node, joined by all others.
+/// The calls that form a component's cluster: one node bootstraps it, and all others join.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Membership {
-    /// Holds when this node is a member already; then nothing is called.
+    /// Passes if the node is already a member, in which case no call is made.
     pub member: Assertion,
-    /// Called on the one node that founds the cluster.
-    pub found: Vec<Call>,
-    /// Called on every other node. Bodies may name facts of the founder as `${fact:NAME}`.
+    /// Called on the bootstrap node.
+    pub bootstrap: Vec<Call>,
+    /// Called on every other node. Bodies may reference the bootstrap node's outputs as `${output:NAME}`.
     pub join: Vec<Call>,
-    /// Called on a node that is a member of what was founded before all masters were lost.
+    /// Called on a node that still belongs to a previous epoch, after all masters were lost.
     #[serde(default)]
     pub leave: Vec<Call>,
 }
 
-/// A value that a node reads from its component and hands to peers over mutual TLS. It never leaves the nodes.
+/// An output: a value that a node reads from its component and serves to peers over mutual TLS. It never
+/// leaves the nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct FactSource {
-    /// What is called to read it.
+pub struct OutputSource {
+    /// The call that reads the value.
     pub call: Call,
-    /// Where in the answer it stands (JSON pointer, RFC 6901).
+    /// The location of the value in the response (JSON pointer, RFC 6901).
     pub pointer: String,
-    /// The roles whose nodes may ask for it.
+    /// The roles whose nodes may request the value.
     pub roles: BTreeSet<Role>,
 }
 
@@ -331,23 +337,23 @@ pub struct FactSource {
 pub struct CheckTemplate {
     /// Its name, unique in the component.
     pub name: String,
-    /// What holds when it is ok, in a sentence.
+    /// One sentence that states the condition the check verifies.
     pub description: String,
-    /// What is asserted.
+    /// The assertion to evaluate.
     pub assert: Assertion,
-    /// Seconds between two runs once it is ok.
+    /// Seconds between runs once the check passes.
     #[serde(default = "default_every")]
     pub every: u32,
     /// Seconds after which a run counts as failed.
     #[serde(default = "default_timeout")]
     pub timeout: u32,
-    /// The roles on whose nodes it is run; empty: on every node that carries the component.
+    /// The roles whose nodes run the check. If empty, all nodes that run the component do.
     #[serde(default)]
     pub roles: BTreeSet<Role>,
-    /// Whether it is asked before and after each change of a master that interrupts the component, on every master. It says
-    /// nothing of health: what it finds makes no node that runs unhealthy.
+    /// Whether this check is an upgrade gate, which runs on every master before and after each master change
+    /// that interrupts the component. A failing gate does not make a node unhealthy.
     #[serde(default)]
-    pub for_changes: bool,
+    pub upgrade_gate: bool,
 }
 
 fn default_every() -> u32 {
@@ -358,11 +364,11 @@ fn default_timeout() -> u32 {
     5
 }
 
-/// What is wrong with a stack, every finding at once.
+/// All validation errors of a stack.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the stack is not valid:\n{}", findings.join("\n"))]
 pub struct StackError {
-    /// One line each, beginning with the place.
+    /// One message per error, prefixed with its location.
     pub findings: Vec<String>,
 }
 
@@ -374,13 +380,13 @@ impl ServicePort {
 }
 
 impl Stack {
-    /// The ports of all components that nodes of this role carry.
+    /// The ports of all components that nodes of this role run.
     pub fn ports(&self, role: Role) -> impl Iterator<Item = &ServicePort> {
-        let carried = self.components.values().filter(move |component| component.roles.contains(&role));
-        carried.flat_map(|component| &component.ports)
+        let components = self.components.values().filter(move |component| component.roles.contains(&role));
+        components.flat_map(|component| &component.ports)
     }
 
-    /// Reads and checks the files of a stack's folder.
+    /// Parses and validates the files of a stack directory.
     pub fn read(files: &StackFiles) -> Result<Self, StackError> {
         let fail = |finding: String| StackError { findings: vec![finding] };
         let text = files.get("stack.yaml").ok_or_else(|| fail("stack.yaml: the file is missing".into()))?;
@@ -413,7 +419,7 @@ impl Stack {
         })
     }
 
-    /// The components that nodes of `role` carry, in boot order.
+    /// The components that nodes of `role` run, in boot order.
     pub fn components_of(&self, role: Role) -> Vec<&ComponentName> {
         let mut names: Vec<_> =
             self.components.iter().filter(|(_, c)| c.roles.contains(&role)).map(|(name, _)| name).collect();
@@ -431,17 +437,20 @@ fn collect_templates(
     for (name, component) in components {
         let scripts = component.backup.iter().flat_map(BackupScripts::templates);
         let members = component.members.iter().flat_map(MemberScripts::templates);
-        let read = component.config.values().chain(component.first.values()).chain(&component.unit);
-        let mut left: Vec<&str> = read.chain(scripts).chain(members).map(String::as_str).collect();
-        while let Some(path) = left.pop() {
+        let read =
+            component.config.values().chain(component.bootstrap_config.values()).chain(&component.unit);
+        let mut pending: Vec<&str> = read.chain(scripts).chain(members).map(String::as_str).collect();
+        while let Some(path) = pending.pop() {
             match files.get(path) {
                 Some(text) => {
                     if templates.insert(path.to_owned(), text.clone()).is_none() {
-                        left.extend(parts(text));
+                        pending.extend(partials(text));
                     }
                 }
                 None => {
-                    findings.push(format!("components.{name}: the template `{path}` is not in the folder"));
+                    findings.push(format!(
+                        "components.{name}: the template `{path}` is not in the stack directory"
+                    ));
                 }
             }
         }
@@ -449,8 +458,8 @@ fn collect_templates(
     templates
 }
 
-/// The paths of the templates that a template takes in, as `{{> PATH}}`.
-fn parts(text: &str) -> impl Iterator<Item = &str> {
+/// Returns the paths of the partials that a template includes as `{{> PATH}}`.
+fn partials(text: &str) -> impl Iterator<Item = &str> {
     text.split("{{>").skip(1).filter_map(|rest| Some(rest.split_once("}}")?.0.trim()))
 }
 
@@ -460,97 +469,104 @@ fn check_component(
     all: &BTreeMap<ComponentName, Component>,
     findings: &mut Vec<String>,
 ) {
-    let mut say = |text: String| findings.push(format!("components.{name}: {text}"));
+    let mut report = |text: String| findings.push(format!("components.{name}: {text}"));
     for problem in members::problems(component) {
-        say(problem.to_owned());
+        report(problem.to_owned());
     }
     if component.roles.is_empty() {
-        say("`roles` is empty, so no node would carry it".into());
+        report("`roles` is empty, so no node would run the component".into());
     }
     for required in &component.requires {
         if !all.contains_key(required) {
-            say(format!("requires `{required}`, which is not a component of this stack"));
+            report(format!("requires `{required}`, which is not a component of this stack"));
         }
     }
-    if component.unit.is_none() && component.checks.iter().all(|check| check.for_changes) {
-        say("has neither a unit nor a check, so nothing could tell whether it is healthy".into());
+    if component.unit.is_none() && component.checks.iter().all(|check| check.upgrade_gate) {
+        report("has neither a unit nor a health check, so its health cannot be determined".into());
     }
     if component.backup.is_some() && !component.roles.contains(&Role::Master) {
-        say("has a `backup`, and no master carries it".into());
+        report("has a `backup`, but does not run on masters".into());
     }
-    if !(0.0..=1024.0).contains(&component.demands.cpus) {
-        say(format!("demands {} processors, and a machine has 0 to 1024", component.demands.cpus));
+    if !(0.0..=1024.0).contains(&component.requirements.cpus) {
+        report(format!("`requirements.cpus` is {}, but must be from 0 to 1024", component.requirements.cpus));
     }
     let mut seen = BTreeSet::new();
     for check in &component.checks {
         if !seen.insert(&check.name) || check.name == UNIT_CHECK {
-            say(format!("two checks are named `{}`", check.name));
+            report(format!("two checks are named `{}`", check.name));
         }
         if check.every == 0 || check.timeout == 0 {
-            say(format!("check `{}`: `every` and `timeout` must be at least 1 second", check.name));
+            report(format!("check `{}`: `every` and `timeout` must be at least 1 second", check.name));
         }
         if !check.roles.is_subset(&component.roles) {
-            say(format!("check `{}`: `roles` names one whose nodes do not carry the component", check.name));
+            report(format!(
+                "check `{}`: `roles` contains a role that does not run the component",
+                check.name
+            ));
         }
         if let Assertion::Http(http) = &check.assert
             && let Some(problem) = contradiction(http)
         {
-            say(format!("check `{}`: {problem}", check.name));
+            report(format!("check `{}`: {problem}", check.name));
         }
     }
-    component.settings.iter().flat_map(|(name, setting)| setting.declaration_errors(name)).for_each(&mut say);
+    component
+        .settings
+        .iter()
+        .flat_map(|(name, setting)| setting.declaration_errors(name))
+        .for_each(&mut report);
     for setting in component.changes.settings.keys().filter(|name| !component.settings.contains_key(*name)) {
-        say(format!("`changes` names the setting `{setting}`, which it does not have"));
+        report(format!("`changes` refers to the undeclared setting `{setting}`"));
     }
     if let Some(rule) = &component.changes.versions
-        && !asks_for(component, &rule.package)
+        && !lists_package(component, &rule.package)
     {
-        say(format!("`changes` names the package `{}`, which it does not ask for", rule.package));
+        report(format!("`changes` refers to the package `{}`, which is not in `packages`", rule.package));
     }
-    for package in not_asked_for(component) {
-        say(format!("`native` names the package `{package}`, which it does not ask for"));
+    for package in unlisted_native_packages(component) {
+        report(format!("`native` refers to the package `{package}`, which is not in `packages`"));
     }
-    for folder in &component.folders {
-        if !folder.path.starts_with('/') || folder.path.contains("..") {
-            say(format!("folder `{}` is not an absolute path", folder.path));
+    for dir in &component.directories {
+        if !dir.path.starts_with('/') || dir.path.contains("..") {
+            report(format!("directory `{}` is not an absolute path", dir.path));
         }
-        if u32::from_str_radix(&folder.mode, 8).is_err() {
-            say(format!("folder `{}`: mode `{}` is not octal", folder.path, folder.mode));
+        if u32::from_str_radix(&dir.mode, 8).is_err() {
+            report(format!("directory `{}`: mode `{}` is not octal", dir.path, dir.mode));
         }
     }
 }
 
-/// What `native` names that is not asked for.
-fn not_asked_for(component: &Component) -> Vec<&String> {
+/// Returns the packages in `native` that are missing from `packages`.
+fn unlisted_native_packages(component: &Component) -> Vec<&String> {
     let Some(Source::Deb(deb)) = &component.source else { return Vec::new() };
     deb.native.difference(&deb.packages).collect()
 }
 
-fn asks_for(component: &Component, wanted: &str) -> bool {
+fn lists_package(component: &Component, name: &str) -> bool {
     let Some(Source::Deb(deb)) = &component.source else { return false };
-    deb.packages.iter().any(|package| package.split(['/', '=']).next() == Some(wanted))
+    deb.packages.iter().any(|package| package.split(['/', '=']).next() == Some(name))
 }
 
-/// What does not fit together in what is expected of an answer.
+/// Returns an error message if the fields of an HTTP assertion contradict each other.
 fn contradiction(http: &HttpAssertion) -> Option<&'static str> {
     let expects = http.each.is_some() || http.absent || http.equals.is_some();
     if http.pointer.is_none() && (expects || http.leads.is_some()) {
         return Some("`equals`, `each`, `absent` and `leads` need a `pointer`");
     }
     if http.having.is_some() && http.each.is_none() {
-        return Some("`having` chooses among the elements of a list, and needs `each`");
+        return Some("`having` filters the elements of a list and needs `each`");
     }
     if http.own.is_some() != (http.leads.is_some() && http.each.is_some()) {
-        return Some("who `leads` of a list is told by its `own` element, with `each`");
+        return Some("`own` must be set if and only if both `leads` and `each` are set");
     }
     if http.leads.is_some() && http.own.is_none() && expects {
-        return Some("who `leads` is told by what stands at `pointer`, and no other is expected there");
+        return Some("`leads` without `own` cannot be combined with `equals`, `each` or `absent`");
     }
     (http.absent && (http.each.is_some() || http.equals.is_some()))
-        .then_some("what is `absent` has no `each` and `equals` nothing")
+        .then_some("`absent` cannot be combined with `each` or `equals`")
 }
 
-/// Longest paths through `requires`; a cycle is a finding that names its members.
+/// Assigns waves by the longest path through `requires`, and reports the components in a cycle.
 fn waves(
     components: &BTreeMap<ComponentName, Component>,
     findings: &mut Vec<String>,
@@ -575,7 +591,7 @@ fn waves(
     let stuck: Vec<_> =
         components.keys().filter(|name| !waves.contains_key(*name)).map(ComponentName::as_str).collect();
     if !stuck.is_empty() {
-        findings.push(format!("components: `requires` goes in a circle through {}", stuck.join(", ")));
+        findings.push(format!("components: `requires` has a cycle involving {}", stuck.join(", ")));
     }
     waves
 }

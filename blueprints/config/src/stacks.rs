@@ -1,15 +1,15 @@
-//! The stacks that Castrum brings along, as the text of their folders.
+//! The built-in stacks, embedded in the binary.
 
 use crate::stack::StackFiles;
 
-macro_rules! folder {
+macro_rules! embed_dir {
     ($root:literal: $($path:literal),+ $(,)?) => {
         &[$(($path, include_str!(concat!("../../stacks/", $root, "/", $path)))),+]
     };
 }
 
 /// `stacks/swarm`: etcd, Docker Engine in swarm mode, metrics, admin router and edge proxy.
-const SWARM: &[(&str, &str)] = folder!("swarm":
+const SWARM: &[(&str, &str)] = embed_dir!("swarm":
     "stack.yaml",
     "containerd/config.toml.hbs",
     "containerd/unit.service.hbs",
@@ -18,13 +18,13 @@ const SWARM: &[(&str, &str)] = folder!("swarm":
     "docker/unit.service.hbs",
     "edge/Caddyfile.hbs",
     "edge/unit.service.hbs",
-    "etcd/admit.sh.hbs",
+    "etcd/add-member.sh.hbs",
     "etcd/etcd.env.hbs",
-    "etcd/expel.sh.hbs",
     "etcd/initial.env.hbs",
     "etcd/promote.sh.hbs",
+    "etcd/remove-member.sh.hbs",
     "etcd/restore.sh.hbs",
-    "etcd/take.sh.hbs",
+    "etcd/snapshot.sh.hbs",
     "etcd/unit.service.hbs",
     "etcd/verify.sh.hbs",
     "node-exporter/unit.service.hbs",
@@ -34,25 +34,25 @@ const SWARM: &[(&str, &str)] = folder!("swarm":
     "router/Caddyfile.hbs",
     "router/index.html.hbs",
     "router/unit.service.hbs",
+    "swarm/consistent-copy.sh.hbs",
     "swarm/content.sh.hbs",
     "swarm/engine.sh.hbs",
-    "swarm/expel.sh.hbs",
+    "swarm/remove-member.sh.hbs",
     "swarm/restore.sh.hbs",
-    "swarm/still.sh.hbs",
-    "swarm/take.sh.hbs",
+    "swarm/snapshot.sh.hbs",
     "swarm/verify.sh.hbs",
 );
 
 /// The names of the stacks.
 pub const NAMES: [&str; 1] = ["swarm"];
 
-/// The folder of the stack `name`; `None` if Castrum brings none of that name.
+/// Returns the files of the built-in stack `name`, or `None` if there is no such stack.
 pub fn files(name: &str) -> Option<StackFiles> {
-    let folder = match name {
+    let embedded = match name {
         "swarm" => SWARM,
         _ => return None,
     };
-    Some(folder.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect())
+    Some(embedded.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect())
 }
 
 #[cfg(test)]
@@ -74,12 +74,12 @@ mod tests {
     }
 
     #[test]
-    fn every_node_of_the_swarm_is_asked_for_its_name_and_for_the_name_of_its_address() {
+    fn swarm_requires_forward_and_reverse_name_lookups_on_every_role() {
         let stack = Stack::read(&files("swarm").expect("a stack")).expect("valid");
         for role in Role::ALL {
-            let carried = stack.components.values().filter(|component| component.roles.contains(&role));
+            let components = stack.components.values().filter(|component| component.roles.contains(&role));
             let names: BTreeSet<Lookup> =
-                carried.flat_map(|component| component.demands.names.clone()).collect();
+                components.flat_map(|component| component.requirements.names.clone()).collect();
             assert_eq!(names, [Lookup::HostName, Lookup::Address].into(), "{role}");
         }
     }

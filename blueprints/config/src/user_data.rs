@@ -1,14 +1,15 @@
-//! Boot data: what a new machine is told at its first boot, as cloud-init user-data.
+//! Renders the cloud-init user data that configures a new machine on first boot.
 //!
-//! It holds one secret, the one-time join token. A node that the installer enrolls over SSH gets the token only to prove
-//! its host keys; all others also get what they need to fetch the agent from the depot and to join. JSON is YAML, so the
-//! document is made by a serializer and needs no quoting of our own.
+//! The only secret in it is the one-time join token. A node that the CLI enrolls over SSH uses the token only
+//! to authenticate its host keys. All other nodes also get the configuration to fetch the agent from the
+//! artifact store and to join. The document is serialized as JSON, which is valid YAML, so no custom quoting
+//! is needed.
 
 use std::collections::BTreeMap;
 
 use castrum_model::boot::{AGENT_UNIT_FILE, BOOT_FILE, BootConfig, LOGIN_USER, TOKEN_FILE};
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath};
-use castrum_model::resource::{MachineSpec, ResourceSeen};
+use castrum_model::resource::{MachineSpec, ObservedResource};
 use castrum_model::trust::{HOST_KEY_PROOF_SCRIPT, JoinToken};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -16,7 +17,7 @@ use serde_json::json;
 /// The text of the agent's systemd unit.
 pub const AGENT_UNIT: &str = include_str!("user_data/castrum-agent.service");
 
-/// The script that puts further disks where they belong.
+/// The script that mounts additional disks.
 pub const DISKS_SCRIPT: &str = include_str!("user_data/disks.py");
 
 const FETCH_AGENT: &str = include_str!("user_data/fetch_agent.py");
@@ -28,31 +29,32 @@ const DISKS_FILE: &str = "/var/lib/castrum/disks.json";
 /// A volume, and where the machine mounts it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootDisk {
-    /// The place's own id of the volume.
+    /// The provider's id of the volume.
     pub volume: String,
     /// An absolute path.
     pub mount: String,
 }
 
-/// The volumes that a machine is given as further disks, as far as they exist. Places without volumes bring disks along.
+/// Returns the existing volumes that a machine mounts as additional disks. Providers without volume resources
+/// create the disks with the machine.
 pub fn disks(
     machine: &ResourcePath,
     spec: &MachineSpec,
-    seen: &BTreeMap<ResourcePath, ResourceSeen>,
+    observed: &BTreeMap<ResourcePath, ObservedResource>,
 ) -> Vec<BootDisk> {
     let path =
         |name: &String| ResourcePath { kind: ResourceKind::Volume, name: name.clone(), ..machine.clone() };
     let pairs = spec.attached.volumes.iter().zip(&spec.disks);
     let disks = pairs.filter_map(|(name, disk)| {
-        let volume = seen.get(&path(name))?.id.clone();
+        let volume = observed.get(&path(name))?.id.clone();
         Some(BootDisk { volume, mount: disk.mount.clone() })
     });
     disks.collect()
 }
 
-/// What user-data is made from.
+/// The inputs for rendering user data.
 #[derive(Debug)]
-pub struct UserData<'a> {
+pub struct UserDataInputs<'a> {
     /// The node.
     pub node: &'a NodeName,
     /// The public key lines that may log in.
@@ -61,12 +63,13 @@ pub struct UserData<'a> {
     pub token: &'a JoinToken,
     /// The volumes that it mounts.
     pub disks: Vec<BootDisk>,
-    /// What a node needs that fetches the agent by itself; `None`: the installer brings it.
-    pub joins: Option<&'a BootConfig>,
+    /// The configuration for a node that fetches the agent itself. `None` if the CLI installs the agent over
+    /// SSH.
+    pub boot_config: Option<&'a BootConfig>,
 }
 
 /// Renders user-data (cloud-init's `#cloud-config`).
-pub fn user_data(input: &UserData<'_>) -> String {
+pub fn user_data(input: &UserDataInputs<'_>) -> String {
     let file =
         |path: &str, mode: &str, text: &str| json!({ "path": path, "permissions": mode, "content": text });
     let mut files = vec![
@@ -79,7 +82,7 @@ pub fn user_data(input: &UserData<'_>) -> String {
         files.push(file(DISKS_FILE, "0600", &json!(input.disks).to_string()));
         commands.push(json!(["python3", DISKS_SCRIPT_FILE, DISKS_FILE]));
     }
-    if let Some(boot) = input.joins {
+    if let Some(boot) = input.boot_config {
         files.push(file(BOOT_FILE, "0600", &boot.to_text()));
         files.push(file(AGENT_UNIT_FILE, "0644", AGENT_UNIT));
         files.push(file(FETCH_AGENT_FILE, "0600", FETCH_AGENT));
@@ -147,12 +150,12 @@ mod tests {
             volume: format!("vol-{number:017x}"),
             mount: format!("/srv/disk-{number}"),
         });
-        let text = user_data(&UserData {
+        let text = user_data(&UserDataInputs {
             node: &node,
             authorized_keys: keys,
             token: &token,
             disks: disks.collect(),
-            joins: Some(&boot),
+            boot_config: Some(&boot),
         });
         let yaml: serde_json::Value = serde_saphyr::from_str(&text).expect("user-data is YAML");
         assert_eq!(yaml["hostname"], "agents-1");
@@ -162,15 +165,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_the_installer_enrolls_is_told_nothing_but_its_token() {
+    fn ssh_enrolled_node_gets_only_the_join_token() {
         let token = JoinToken::parse(&"ab".repeat(32)).expect("a token");
         let node = "masters-1".parse().expect("a name");
-        let text = user_data(&UserData {
+        let text = user_data(&UserDataInputs {
             node: &node,
             authorized_keys: Vec::new(),
             token: &token,
             disks: Vec::new(),
-            joins: None,
+            boot_config: None,
         });
         assert!(
             !text.contains(DISKS_FILE) && !text.contains(BOOT_FILE) && !text.contains("BEGIN CERTIFICATE")

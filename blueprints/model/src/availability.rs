@@ -1,5 +1,7 @@
-//! Availability: whether a node takes workload. What is wanted is pinned in the lock file and stands in the node's manifest;
-//! the node itself asks a master for it, by calls that the stack describes.
+//! Cordon and drain: whether a node accepts workload.
+//!
+//! The desired availability is pinned in the lock file and copied into the node's manifest. The node then
+//! requests it from a master, through HTTP calls that the stack declares.
 
 use std::collections::BTreeSet;
 
@@ -9,21 +11,21 @@ use serde_json::Value;
 use crate::call::Call;
 use crate::names::Timestamp;
 
-/// Whether a node takes workload.
+/// Whether a node accepts workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Availability {
-    /// It takes workload.
+    /// The node accepts new tasks.
     #[default]
     Active,
-    /// It keeps what it has, and takes nothing more.
+    /// The node keeps its tasks and accepts no new ones.
     Cordoned,
-    /// It takes nothing more, and what it has goes elsewhere.
+    /// The node accepts no new tasks, and its tasks move to other nodes.
     Drained,
 }
 
 impl Availability {
-    /// The word for it.
+    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -32,7 +34,7 @@ impl Availability {
         }
     }
 
-    /// Whether it is what nodes are unless somebody says otherwise.
+    /// Whether this is `Active`, the default.
     pub fn is_active(&self) -> bool {
         *self == Self::Active
     }
@@ -44,130 +46,132 @@ impl std::fmt::Display for Availability {
     }
 }
 
-/// What somebody wants of a node, as the lock file pins it.
+/// An operator's cordon or drain request, as pinned in the lock file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinnedAvailability {
-    /// What is wanted.
-    pub want: Availability,
-    /// Since when.
+    /// The desired availability.
+    pub desired: Availability,
+    /// When the operator made the request.
     pub since: Timestamp,
-    /// Why, in somebody's words.
+    /// The reason that the operator gave.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// How many seconds its workload may take to end; `None`: what the blueprint's limits say.
+    /// The drain timeout in seconds; `None` uses the blueprint's `timeouts.drain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub patience_seconds: Option<u32>,
-    /// Whether workload that does not end in time holds nothing up.
+    pub timeout_seconds: Option<u32>,
+    /// Whether to continue if tasks still run after the timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
 
-/// How far a node is with the availability that its manifest wants; said of any other than active, and on the way back.
+/// A node's progress towards its desired availability. Omitted from the status of a node that is simply
+/// active.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityStatus {
-    /// What the manifest wants.
-    pub want: Availability,
-    /// Whether it is so: a master has set it, and of a drained node's workload nothing is left.
+    /// The desired availability.
+    pub desired: Availability,
+    /// Whether a master has set the availability and, for a drain, no task is left.
     pub reached: bool,
-    /// How much workload runs on the node, where that matters and was counted.
+    /// The number of tasks on the node; `None` if they were not counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<u32>,
-    /// What hinders it, in a line.
+    /// One line on why the availability has not been reached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 
-/// How a component's workload is kept from a node, and sent away: calls on masters and on the node itself.
+/// The HTTP calls that cordon, drain and decommission a node in one component.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct AvailabilityCalls {
-    /// On a master: finds the members that a node is known by.
-    pub members: Members,
-    /// On a master: sets the availability of one of them.
+    /// Runs on a master: looks up the component's member records for a node.
+    pub members: MemberLookup,
+    /// Runs on a master: sets the availability of one member.
     pub set: SetAvailability,
-    /// On the node: lists the workload that runs on it; the answer is a JSON array.
+    /// Runs on the node: lists the node's tasks as a JSON array.
     pub workload: Call,
-    /// How a node that leaves for good is seen off.
-    pub leave: LeaveCalls,
+    /// The calls that decommission a node.
+    pub leave: DecommissionCalls,
 }
 
-/// How far a node that leaves for good is seen off by a master.
+/// The decommissioning step that a master is asked to perform for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Leave {
-    /// It does not leave after all, and takes workload again.
-    Stay,
-    /// It takes nothing more.
+pub enum DecommissionStep {
+    /// Cancel the decommissioning and make the node active again.
+    Cancel,
+    /// Stop scheduling new tasks on the node.
     Cordon,
-    /// What it has goes elsewhere; once nothing runs there, it is no member any more.
+    /// Move the node's tasks to other nodes, then remove its membership.
     Drain,
-    /// It is no member any more, whatever runs there.
+    /// Remove the node's membership even if tasks still run on it.
     Force,
 }
 
-/// What is left of a node that leaves for good.
+/// The memberships and tasks that remain of a node that is being decommissioned.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Left {
-    /// As how many members it is known, over all components.
+pub struct DecommissionProgress {
+    /// The number of member records for the node, over all components.
     pub members: u32,
-    /// How much workload has not ended on them.
+    /// The number of unfinished tasks on those members.
     pub workload: u32,
 }
 
-/// How members that leave for good are seen off: calls on a master.
+/// The HTTP calls that a master makes to decommission a member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct LeaveCalls {
-    /// Where in each member it stands whether it is there. Of one that is not, nothing is waited for.
-    pub alive: Sight,
-    /// Lists the workload of a member as a JSON array; `${id}` in the URL is the member's.
+pub struct DecommissionCalls {
+    /// Matches the record of a member that is up. The master does not wait for the tasks of a member that is
+    /// down.
+    pub alive: JsonMatch,
+    /// Lists a member's tasks as a JSON array. `${id}` in the URL is the member ID.
     pub tasks: Call,
-    /// Where in each task it stands how far it is (JSON pointer, RFC 6901).
+    /// The JSON pointer (RFC 6901) to the state in each task.
     pub state: String,
-    /// The states of tasks that have ended.
+    /// The task states that count as finished.
     pub ended: BTreeSet<String>,
-    /// Makes a member one no more, also while it is there; `${id}` in the URL is the member's.
+    /// Removes a member, even one that is up. `${id}` in the URL is the member ID.
     pub forget: Call,
-    /// On a node: tells which member it is itself.
+    /// Runs on a node: returns the node's own member record.
     pub own: Call,
-    /// Where in that answer its id stands.
+    /// The JSON pointer to the member ID in the response of `own`.
     pub own_id: String,
 }
 
-/// A value that is looked for in an answer.
+/// Matches one value in a JSON response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Sight {
-    /// Where it stands (JSON pointer, RFC 6901).
+pub struct JsonMatch {
+    /// The JSON pointer (RFC 6901) to the value.
     pub pointer: String,
-    /// What it is then.
+    /// The expected value.
     pub equals: Value,
 }
 
-/// How the members that a node is known by are found.
+/// How to look up a component's member records for a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Members {
-    /// Lists them as a JSON array; `${node}` in the URL is the node's name.
+pub struct MemberLookup {
+    /// Lists the members as a JSON array. `${node}` in the URL is the node name.
     pub call: Call,
-    /// Where in each member its id stands (JSON pointer, RFC 6901).
+    /// The JSON pointer (RFC 6901) to the ID in each member.
     pub id: String,
-    /// Where its version stands: whoever changes an older one is refused.
+    /// The JSON pointer to the member's version. The component rejects an update that names an older version.
     pub version: String,
-    /// Where that of it stands which can be changed.
+    /// The JSON pointer to the member's spec, the part that can be updated.
     pub spec: String,
 }
 
-/// How a member's availability is set: its spec is read, one value in it changed, and the whole sent back.
+/// How to set a member's availability: read its spec, change one value, and send the whole spec back.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct SetAvailability {
-    /// Takes the changed spec as its body; `${id}` and `${version}` in the URL are the member's.
+    /// Takes the changed spec as its body. `${id}` and `${version}` in the URL are those of the member.
     pub call: Call,
-    /// The value's key in the spec.
+    /// The key of the availability in the spec.
     pub key: String,
-    /// The value for a node that takes workload.
+    /// The value for an active node.
     pub active: String,
     /// The value for a cordoned node.
     pub cordoned: String,
@@ -176,8 +180,8 @@ pub struct SetAvailability {
 }
 
 impl SetAvailability {
-    /// The component's own word for an availability.
-    pub fn word(&self, availability: Availability) -> &str {
+    /// The value that the component's API uses for `availability`.
+    pub fn value_for(&self, availability: Availability) -> &str {
         match availability {
             Availability::Active => &self.active,
             Availability::Cordoned => &self.cordoned,
@@ -186,26 +190,26 @@ impl SetAvailability {
     }
 }
 
-/// What was last asked of a master about the node's availability in what a component is for.
+/// The outcome of the node's last request to set its availability in one component.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Asked {
-    /// Nothing: the node is active, as it joined.
+pub enum AvailabilityRequest {
+    /// The node has made no request, and has been active since it joined.
     #[default]
-    Nothing,
-    /// This, and a master has set it.
+    NotRequested,
+    /// A master has set this availability.
     Granted(Availability),
-    /// Something, and no answer was heard.
-    Unsure,
+    /// The node sent a request and received no response.
+    Unconfirmed,
 }
 
-impl Asked {
+impl AvailabilityRequest {
     /// Whether the node is known to have this availability.
-    pub fn is(self, availability: Availability) -> bool {
+    pub fn confirms(self, availability: Availability) -> bool {
         match self {
-            Self::Nothing => availability.is_active(),
+            Self::NotRequested => availability.is_active(),
             Self::Granted(granted) => granted == availability,
-            Self::Unsure => false,
+            Self::Unconfirmed => false,
         }
     }
 }

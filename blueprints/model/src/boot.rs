@@ -12,79 +12,80 @@ pub const BOOT_FILE: &str = "/var/lib/castrum/boot.json";
 /// The path of a node's join token; the agent removes it once it has its certificate.
 pub const TOKEN_FILE: &str = "/var/lib/castrum/token";
 
-/// Where a node that is admitted anew prepares its new identity, as if the folder were the root of a machine.
-pub const ANEW_DIR: &str = "/var/lib/castrum/anew";
+/// The staging directory in which a re-enrolling node prepares its new identity. Its layout mirrors the root
+/// file system.
+pub const REENROLL_DIR: &str = "/var/lib/castrum/recovery";
 
-/// The path of the agent's program.
+/// The path of the agent binary.
 pub const AGENT_FILE: &str = "/opt/castrum/bin/castrum-agent";
 
 /// The path of the agent's systemd unit.
 pub const AGENT_UNIT_FILE: &str = "/etc/systemd/system/castrum-agent.service";
 
-/// The user that the installer logs in as; it has sudo without a password.
+/// The user that the CLI logs in as. This user has sudo without a password.
 pub const LOGIN_USER: &str = "castrum";
 
-/// User-data must be smaller than this: EC2 takes 16 KiB, the least of all clouds.
+/// The size limit of user data in bytes. EC2 allows 16 KiB, the lowest limit among the clouds.
 pub const USER_DATA_LIMIT: usize = 16 * 1024;
 
-/// What an agent must know before it has its first manifest. It holds no secret.
+/// The configuration that an agent needs before its first manifest. Contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BootConfig {
-    /// 1.
+    /// The version of this file format; see [`Self::FORMAT`].
     pub format_version: u32,
     /// The cluster.
     pub cluster: ClusterId,
-    /// The node that this machine is.
+    /// The name of this node.
     pub node: NodeName,
-    /// What the node is for.
+    /// The node's role.
     pub role: Role,
-    /// Which machine of that name.
+    /// Distinguishes this machine from earlier machines with the same node name.
     pub incarnation: u64,
-    /// When its token expires, in seconds since 1970.
+    /// When the join token expires, in Unix seconds.
     pub expires: u64,
-    /// The masters, which it joins through.
+    /// The masters that the node can join through.
     pub masters: Vec<Peer>,
     /// The cluster's CA certificate in PEM.
     pub ca: String,
-    /// The key that manifests are signed with (Ed25519), in base64.
+    /// The Ed25519 public key that verifies manifests, in base64.
     pub verify_key: String,
-    /// The agent's blob, which a machine without a certificate may fetch.
+    /// The digest of the agent binary, which a machine may download without a certificate.
     pub agent: Option<Digest>,
     /// The port of the agents' API.
     pub api_port: u16,
-    /// The CA certificates of keyrings that were lost, in PEM: components may show certificates of theirs. The agents' own
-    /// API does not trust them.
+    /// The CA certificates of lost keyrings, in PEM. Components may still present certificates from these
+    /// CAs. The agent API does not trust them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_cas: Vec<String>,
-    /// While the keys are rotated: the other CA certificate that all trust, in PEM.
+    /// During a key rotation: the second CA certificate that every node trusts, in PEM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
-    /// While the keys are rotated: the other key that manifests may be signed with, in base64.
+    /// During a key rotation: the second public key that verifies manifests, in base64.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub verify_keys: Vec<String>,
 }
 
-/// What a node that is admitted anew is handed with its new identity: manifests that it or its master holds already,
-/// signed anew. Nothing of them changes but the signature.
+/// The manifests that a re-enrolling node receives with its new identity. The node or its master already has
+/// them; only the signatures are new.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Handover {
-    /// The manifest that the node holds.
-    pub held: Option<SignedManifest>,
-    /// On masters: those that they keep for other nodes.
+pub struct ResignedManifests {
+    /// The node's current manifest.
+    pub current: Option<SignedManifest>,
+    /// On a master: the manifests that it relays to other nodes.
     pub relayed: Vec<SignedManifest>,
 }
 
 impl BootConfig {
-    /// The format and port that this version writes.
+    /// The format version that this build writes.
     pub const FORMAT: u32 = 1;
     /// The port of the agents' API.
     pub const PORT: u16 = AGENT_PORT;
 
-    /// The text of the file.
+    /// Serializes the configuration as JSON.
     pub fn to_text(&self) -> String {
-        serde_json::to_string(self).expect("a boot config is plain data")
+        serde_json::to_string(self).expect("a boot config serializes to JSON")
     }
 }
 

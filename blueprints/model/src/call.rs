@@ -9,31 +9,33 @@ use serde_json::Value;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Call {
-    /// Where it goes.
+    /// The endpoint to call.
     #[serde(flatten)]
     pub target: Target,
     /// The method; `GET` if left out.
-    #[serde(default = "get")]
+    #[serde(default = "default_method")]
     pub method: String,
-    /// The JSON body. Strings in it may name facts as `${fact:NAME}`; they are filled in on the node only.
+    /// The JSON body. Its strings may refer to another node's outputs as `${output:NAME}`. Only the node
+    /// substitutes them.
     #[serde(default)]
     pub body: Option<Value>,
-    /// The status codes that count as done; any 2xx if empty.
+    /// The status codes that count as success; any 2xx if empty.
     #[serde(default)]
     pub accept: BTreeSet<u16>,
 }
 
-fn get() -> String {
+fn default_method() -> String {
     "GET".to_owned()
 }
 
-/// Where a call or a check goes.
+/// The endpoint of a call or a check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Target {
     /// A Unix socket to connect to instead of the URL's host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket: Option<String>,
-    /// `http://` or `https://`; with `https` the node shows its certificate and trusts the cluster's CA only.
+    /// An `http://` or `https://` URL. With `https`, the node presents its certificate and trusts only the
+    /// cluster CA.
     pub url: String,
 }

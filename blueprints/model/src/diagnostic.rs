@@ -2,18 +2,18 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How bad it is, what was found: of a blueprint, or of a machine.
+/// The severity of a problem in a blueprint or on a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
-    /// The blueprint, or the machine, cannot be used.
+    /// The blueprint or machine cannot be used.
     Error,
-    /// It can be used, and somebody should know something.
+    /// The blueprint or machine can be used, but needs the operator's attention.
     Warning,
 }
 
 impl Severity {
-    /// The word for it.
+    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -22,19 +22,20 @@ impl Severity {
     }
 }
 
-/// User text for a message: in backticks, short, and without characters that a terminal would act on.
+/// Formats user input for a message: in backticks, truncated, and without terminal control characters. Hides
+/// input that may be a secret.
 pub fn quote(text: &str) -> String {
     if text.contains("PRIVATE KEY") {
         return "a private key".to_owned();
     }
-    if names_a_user(text) {
-        return "an address with a user in it".to_owned();
+    if has_url_credentials(text) {
+        return "a URL with credentials".to_owned();
     }
     format!("`{}`", clip(text))
 }
 
-/// Whether a text holds an address with a user in it, and so maybe a password.
-pub fn names_a_user(text: &str) -> bool {
+/// Whether `text` contains a URL with a user name, and therefore possibly a password.
+pub fn has_url_credentials(text: &str) -> bool {
     text.match_indices("://").any(|(at, _)| {
         let host = text[at + 3..].split(['/', ' ', '"', '\'', '?', '#', '\n']).next().unwrap_or_default();
         host.contains('@')
@@ -43,44 +44,45 @@ pub fn names_a_user(text: &str) -> bool {
 
 /// The first 60 characters of `text`, made safe for a terminal.
 pub fn clip(text: &str) -> String {
-    let mut out: String = text.chars().take(60).map(shown).collect();
+    let mut out: String = text.chars().take(60).map(sanitize_char).collect();
     if text.chars().nth(60).is_some() {
         out.push('…');
     }
     out
 }
 
-/// `c`, or a mark in place of what must not reach a terminal.
-pub fn shown(c: char) -> char {
+/// Returns `c`, or a replacement character if `c` is not safe to print on a terminal.
+pub fn sanitize_char(c: char) -> char {
     match c {
         '\t' => ' ',
-        c if is_unshowable(c) => '\u{fffd}',
+        c if is_unprintable(c) => '\u{fffd}',
         c => c,
     }
 }
 
-/// Whether `c` would move the cursor, hide text or turn its direction, and so has no place in a blueprint.
-pub fn is_unshowable(c: char) -> bool {
+/// Whether `c` could move the cursor, hide text or change the text direction. Blueprints must not contain
+/// such characters.
+pub fn is_unprintable(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }
 
-/// Among more words than these nobody looks for one: a hostile file could declare very many.
-const LOOKED_AT: usize = 200;
+/// Limits the search for a spelling suggestion, because a hostile file could declare very many names.
+const MAX_CANDIDATES: usize = 200;
 
-/// The closest of `known` to `written`, if one is close.
-pub fn closest<'a>(written: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    if written.len() > 60 {
+/// The word in `known` that is closest to `input`, if any is close enough to be a typo.
+pub fn closest<'a>(input: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    if input.len() > 60 {
         return None;
     }
-    let written = folded(written);
-    let allowed = (written.chars().count() / 3).max(1);
-    let scored = known.into_iter().take(LOOKED_AT).map(|word| {
-        let word_folded = folded(word);
-        let begins =
-            written.len() >= 3 && (word_folded.starts_with(&written) || written.starts_with(&word_folded));
-        let distance = strsim::damerau_levenshtein(&written, &word_folded);
-        (if begins { distance.min(allowed) } else { distance }, word)
+    let input = normalize(input);
+    let allowed = (input.chars().count() / 3).max(1);
+    let scored = known.into_iter().take(MAX_CANDIDATES).map(|word| {
+        let normalized_word = normalize(word);
+        let shares_prefix =
+            input.len() >= 3 && (normalized_word.starts_with(&input) || input.starts_with(&normalized_word));
+        let distance = strsim::damerau_levenshtein(&input, &normalized_word);
+        (if shares_prefix { distance.min(allowed) } else { distance }, word)
     });
     scored
         .filter(|(distance, _)| *distance <= allowed)
@@ -89,12 +91,12 @@ pub fn closest<'a>(written: &str, known: impl IntoIterator<Item = &'a str>) -> O
 }
 
 /// A hint that names the closest of `known`.
-pub fn did_you_mean<'a>(written: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
-    closest(written, known).map(|word| format!("did you mean {}?", quote(word)))
+pub fn did_you_mean<'a>(input: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
+    closest(input, known).map(|word| format!("did you mean {}?", quote(word)))
 }
 
-/// Spelling aside: `open_ports` and `openports` are meant as `openPorts`.
-fn folded(word: &str) -> String {
+/// Drops case and separators, so that `open_ports` and `openports` match `openPorts`.
+fn normalize(word: &str) -> String {
     word.chars().filter(|c| !matches!(c, '-' | '_')).map(|c| c.to_ascii_lowercase()).collect()
 }
 
@@ -103,13 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quoted_text_cannot_steer_a_terminal() {
+    fn quote_replaces_control_characters_and_truncates() {
         assert_eq!(quote("a\u{1b}[2Jb"), "`a\u{fffd}[2Jb`");
         assert_eq!(quote(&"x".repeat(80)).chars().count(), 63);
     }
 
     #[test]
-    fn the_closest_word_is_offered_and_no_far_one() {
+    fn suggests_only_similar_words() {
         let known = ["openPorts", "count", "role", "zones"];
         assert_eq!(closest("open_ports", known), Some("openPorts"));
         assert_eq!(closest("cuont", known), Some("count"));

@@ -1,12 +1,14 @@
-//! The cluster's keys, as far as everybody may know them: whom nodes trust, what they show, and when another is due.
+//! The public part of the cluster's keys: the CAs that nodes trust, the node certificates, and when those are
+//! due for renewal.
 //!
 //! ```text
-//! Steady ──rotate──▶ Overlap ──everybody trusts both──▶ Reissue ──everybody shows the new one──▶ Steady
-//!   one CA            old signs, both are trusted        new signs, both are trusted             the new one alone
+//! Steady ──rotate──▶ Overlap ──all nodes trust both CAs──▶ Reissue ──all certificates reissued──▶ Steady
+//! one CA             old CA signs, both trusted            new CA signs, both trusted             new CA only
 //! ```
 //!
-//! What a node shall show and trust stands in its manifest ([`Credentials`]), so it reaches nodes as every other change
-//! does, and components that read it only when they start are restarted in the order of changes. Nothing here is secret.
+//! A node's certificate and trusted CAs are part of its manifest ([`Credentials`]), so they roll out like any
+//! other change. Components that read them only at startup are restarted in the normal rollout order. Nothing
+//! here is secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,23 +17,22 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::names::{Digest, NodeName, Timestamp};
-use crate::planted;
 
-/// How far a rotation of the cluster's keys is.
+/// The stage of a cluster key rotation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Stage {
-    /// One CA signs, and is trusted alone.
+pub enum RotationStage {
+    /// No rotation is in progress. A single CA signs and is trusted.
     #[default]
     Steady,
-    /// There is a new CA. The one before still signs, and nodes come to trust both.
+    /// A new CA exists. The old CA still signs while nodes learn to trust both.
     Overlap,
-    /// The new CA signs. Nodes come to show certificates of it, and trust both.
+    /// The new CA signs. Nodes receive certificates from it and trust both CAs.
     Reissue,
 }
 
-impl Stage {
-    /// The word for it.
+impl RotationStage {
+    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Steady => "steady",
@@ -43,132 +44,139 @@ impl Stage {
 
 /// The public side of the keyring.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Keys {
-    /// How far a rotation is.
-    pub stage: Stage,
-    /// Whether there ever was one: then manifests always say whom to trust, since machines were told otherwise at boot.
+pub struct PublicKeys {
+    /// The stage of the current rotation.
+    pub stage: RotationStage,
+    /// Whether a rotation has ever completed. If so, manifests always list the trusted keys, because the user
+    /// data is outdated.
     pub rotated: bool,
-    /// The CA certificates that all trust, in PEM; the first signs. None where there is no keyring.
+    /// The trusted CA certificates, in PEM; the first one signs. Empty if there is no keyring.
     pub authorities: Vec<String>,
-    /// The keys that manifests are checked with, in base64; the first signs.
+    /// The public keys that verify manifests, in base64; the first belongs to the current signing key.
     pub verify_keys: Vec<String>,
-    /// The lines by which machines let the installer log in; the first is that of the key that stays or comes.
-    pub logins: Vec<String>,
-    /// The CA certificates of keyrings that were lost, in PEM, which only components still trust.
-    pub former: Vec<String>,
-    /// What is known of each node that has joined.
-    pub nodes: BTreeMap<NodeName, NodeKeys>,
+    /// The `authorized_keys` lines for the CLI's SSH keys; the first is the current key.
+    pub login_keys: Vec<String>,
+    /// The CA certificates of lost keyrings, in PEM. Only components still trust them.
+    pub former_cas: Vec<String>,
+    /// The certificate of each node that has joined.
+    pub nodes: BTreeMap<NodeName, NodeCertificate>,
 }
 
-/// What the keyring knows of one node's certificate.
+/// The keyring's record of one node's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeKeys {
-    /// The certificate in PEM; `None`: the node has it from joining.
+pub struct NodeCertificate {
+    /// The certificate in PEM; `None` if the node still uses the one that it received when it joined.
     pub certificate: Option<String>,
-    /// When it was signed.
+    /// When the certificate was issued.
     pub issued: Timestamp,
-    /// When it ends.
-    pub until: Timestamp,
-    /// Whether the CA that signs now has signed it.
-    pub current: bool,
-    /// Whether the one before it had ended: then what runs with that is of no use to others, and its change is not held up.
-    pub after_end: bool,
-    /// Whether the keyring knows the node's public key, which another certificate is made from.
+    /// When the certificate expires.
+    pub expires: Timestamp,
+    /// Whether the current signing CA issued the certificate.
+    pub from_current_ca: bool,
+    /// Whether the previous certificate had expired. Components that use an expired one serve no peer, so the
+    /// renewal does not wait for its turn in the rollout.
+    pub replaces_expired: bool,
+    /// Whether the keyring has the node's public key, which a renewal needs.
     pub renewable: bool,
 }
 
-impl Keys {
-    /// What a node shall show and trust; `None`: what it was told and given when it joined.
+impl PublicKeys {
+    /// The credentials for a node's manifest; `None` if the node keeps those that it joined with.
     pub fn credentials(&self, node: &NodeName) -> Option<Arc<Credentials>> {
-        let certificate = self.nodes.get(node).and_then(|known| known.certificate.clone());
-        let as_joined = certificate.is_none() && self.stage == Stage::Steady && !self.rotated;
-        if self.authorities.is_empty() || as_joined {
+        let certificate = self.nodes.get(node).and_then(|record| record.certificate.clone());
+        let unchanged_since_join =
+            certificate.is_none() && self.stage == RotationStage::Steady && !self.rotated;
+        if self.authorities.is_empty() || unchanged_since_join {
             return None;
         }
         let (mut authorities, mut verify_keys) = (self.authorities.clone(), self.verify_keys.clone());
-        // Who may log in stands in boot data, as long as that has not changed.
-        let told = self.rotated || self.stage != Stage::Steady;
-        let mut logins = if told { self.logins.clone() } else { Vec::new() };
-        // Nothing changes for a node until its certificate of the new CA is there: it is restarted once for both.
-        if self.stage == Stage::Reissue && self.nodes.get(node).is_some_and(|known| !known.current) {
+        // Until the first rotation, the SSH login key comes from the user data.
+        let keys_changed = self.rotated || self.stage != RotationStage::Steady;
+        let mut login_keys = if keys_changed { self.login_keys.clone() } else { Vec::new() };
+        // Keep the node's credentials unchanged until it has a certificate from the new CA, so that it
+        // restarts only once.
+        if self.stage == RotationStage::Reissue
+            && self.nodes.get(node).is_some_and(|record| !record.from_current_ca)
+        {
             authorities.reverse();
             verify_keys.reverse();
-            logins.reverse();
+            login_keys.reverse();
         }
-        if self.stage == Stage::Reissue && planted!(FormerDropped) {
-            authorities.truncate(1);
-        }
-        let (former, digest) = (self.former.clone(), Digest::of(b""));
-        let credentials = Credentials { certificate, authorities, former, verify_keys, logins, digest };
-        Some(Arc::new(credentials.sealed()))
+        let (former, digest) = (self.former_cas.clone(), Digest::of(b""));
+        let credentials =
+            Credentials { certificate, authorities, former_cas: former, verify_keys, login_keys, digest };
+        Some(Arc::new(credentials.with_digest()))
     }
 
-    /// Why a node is due to get another certificate, if it is.
-    pub fn due(&self, node: &NodeName, now: Timestamp) -> Option<Renewal> {
-        let known = self.nodes.get(node).filter(|known| known.renewable)?;
-        if self.stage == Stage::Reissue && !known.current {
+    /// Why the node's certificate is due for renewal; `None` if it is not due.
+    pub fn renewal_due(&self, node: &NodeName, now: Timestamp) -> Option<Renewal> {
+        let record = self.nodes.get(node).filter(|record| record.renewable)?;
+        if self.stage == RotationStage::Reissue && !record.from_current_ca {
             return Some(Renewal::Rotation);
         }
-        if known.until <= now {
+        if record.expires <= now {
             return Some(Renewal::Expired);
         }
-        (known.due_at(node) <= now && !self.await_rotation()).then_some(Renewal::Age)
+        (record.due_at(node) <= now && !self.needs_rotation()).then_some(Renewal::Age)
     }
 
-    /// Whether components show and trust what a keyring vouched for that was lost: whoever got a certificate of the new CA alone would
-    /// be let in by no other. A rotation lets all of them trust both first.
-    pub fn await_rotation(&self) -> bool {
-        self.stage == Stage::Steady && !self.former.is_empty()
+    /// Whether components still use certificates from a lost keyring. They would reject a peer with a
+    /// certificate from the new CA, so renewals wait for a rotation, which first makes every node trust both.
+    pub fn needs_rotation(&self) -> bool {
+        self.stage == RotationStage::Steady && !self.former_cas.is_empty()
     }
 
-    /// The same keys one stage further, with all that follows for nodes; `Steady` is not left by itself.
+    /// Returns the keys for the next rotation stage. `Steady` stays unchanged, because a rotation must be
+    /// started explicitly.
     #[must_use]
-    pub fn advanced(&self) -> Self {
+    pub fn next_stage(&self) -> Self {
         let mut next = self.clone();
         match self.stage {
-            Stage::Steady => {}
-            Stage::Overlap => {
-                next.stage = Stage::Reissue;
+            RotationStage::Steady => {}
+            RotationStage::Overlap => {
+                next.stage = RotationStage::Reissue;
                 next.authorities.reverse();
                 next.verify_keys.reverse();
-                next.logins.reverse();
-                next.nodes.values_mut().for_each(|node| node.current = false);
+                next.login_keys.reverse();
+                next.nodes.values_mut().for_each(|node| node.from_current_ca = false);
             }
-            Stage::Reissue => {
-                (next.stage, next.rotated) = (Stage::Steady, true);
+            RotationStage::Reissue => {
+                (next.stage, next.rotated) = (RotationStage::Steady, true);
                 next.authorities.truncate(1);
                 next.verify_keys.truncate(1);
-                next.logins.truncate(1);
-                next.former.clear();
+                next.login_keys.truncate(1);
+                next.former_cas.clear();
             }
         }
         next
     }
 
-    /// The same keys without what is known of some nodes: other machines join under their names, with certificates of their own.
+    /// Returns a copy without the certificates of `nodes`. Their replacement machines receive new
+    /// certificates when they join.
     #[must_use]
-    pub fn without(&self, nodes: &BTreeSet<NodeName>) -> Self {
+    pub fn without_nodes(&self, nodes: &BTreeSet<NodeName>) -> Self {
         let mut next = self.clone();
         next.nodes.retain(|node, _| !nodes.contains(node));
         next
     }
 
-    /// The same keys with another certificate of one node.
+    /// Returns a copy in which `node` has the given certificate.
     #[must_use]
-    pub fn with(&self, node: &NodeName, known: NodeKeys) -> Self {
+    pub fn with_certificate(&self, node: &NodeName, record: NodeCertificate) -> Self {
         let mut next = self.clone();
-        next.nodes.insert(node.clone(), known);
+        next.nodes.insert(node.clone(), record);
         next
     }
 }
 
-impl NodeKeys {
-    /// When another certificate is due: at two thirds of its life, less what keeps nodes from being due all at once.
+impl NodeCertificate {
+    /// When to renew: after two thirds of the lifetime, minus a per-node jitter so that nodes are not all due
+    /// at once.
     pub fn due_at(&self, node: &NodeName) -> Timestamp {
-        let life = self.until.since(self.issued);
-        // Up to a twelfth of the life, the same for the same node.
-        let drawn = u64::from(Sha256::digest(node.as_str().as_bytes())[0]);
-        self.issued.plus((life / 3 * 2).saturating_sub(life / 12 * drawn / 256))
+        let lifetime = self.expires.since(self.issued);
+        // The jitter is up to a twelfth of the lifetime, and is stable for each node.
+        let jitter = u64::from(Sha256::digest(node.as_str().as_bytes())[0]);
+        self.issued.plus((lifetime / 3 * 2).saturating_sub(lifetime / 12 * jitter / 256))
     }
 }
 
@@ -184,40 +192,42 @@ pub enum Renewal {
     Age,
 }
 
-/// What a node shows and trusts. It holds no secret: the key that the certificate is for never leaves the node.
+/// A node's certificate and trusted keys. Contains no secrets: the private key never leaves the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credentials {
-    /// Its certificate in PEM; `None`: the one that it has.
+    /// The node's certificate in PEM; `None` keeps the current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
-    /// The CA certificates that it trusts, in PEM; the first signs.
+    /// The CA certificates that the node trusts, in PEM; the first one signs.
     pub authorities: Vec<String>,
-    /// Those that only its components trust.
+    /// The CA certificates of lost keyrings, which only the node's components trust.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former: Vec<String>,
-    /// The keys that it checks manifests with, in base64; the first signs.
+    pub former_cas: Vec<String>,
+    /// The public keys that verify manifests, in base64; the first belongs to the current signing key.
     pub verify_keys: Vec<String>,
-    /// The lines by which it lets the installer log in, in place of those that its boot data had; none: it keeps those.
+    /// The `authorized_keys` lines for the CLI, which replace those from the user data. If empty, the node
+    /// keeps its current lines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub logins: Vec<String>,
-    /// The digest of all the rest, as [`Self::sealed`] computes it: nobody else does.
+    pub login_keys: Vec<String>,
+    /// The digest of all other fields. Only [`Self::with_digest`] computes it.
     pub digest: Digest,
 }
 
 impl Credentials {
-    /// The same with its `digest` computed.
+    /// Returns the credentials with `digest` computed.
     #[must_use]
-    pub fn sealed(mut self) -> Self {
+    pub fn with_digest(mut self) -> Self {
         self.digest = Digest::of(b"");
-        self.digest = Digest::of(&serde_json::to_vec(&self).expect("credentials are plain data"));
+        self.digest = Digest::of(&serde_json::to_vec(&self).expect("credentials serialize to JSON"));
         self
     }
 
-    /// The digest of what components read: who has it otherwise reads it when it is started.
-    pub fn read_by_components(&self) -> Digest {
-        let read = (&self.certificate, &self.authorities, &self.former);
-        Digest::of(&serde_json::to_vec(&read).expect("credentials are plain data"))
+    /// The digest of the fields that components read. Components read them at startup, so a change needs a
+    /// restart.
+    pub fn component_digest(&self) -> Digest {
+        let fields = (&self.certificate, &self.authorities, &self.former_cas);
+        Digest::of(&serde_json::to_vec(&fields).expect("credentials serialize to JSON"))
     }
 }
 
@@ -229,113 +239,128 @@ mod tests {
         text.parse().expect("a name")
     }
 
-    fn known(issued: u64, until: u64) -> NodeKeys {
-        NodeKeys {
+    fn node_certificate(issued: u64, until: u64) -> NodeCertificate {
+        NodeCertificate {
             certificate: None,
             issued: Timestamp(issued),
-            until: Timestamp(until),
-            current: true,
-            after_end: false,
+            expires: Timestamp(until),
+            from_current_ca: true,
+            replaces_expired: false,
             renewable: true,
         }
     }
 
-    fn keys(stage: Stage) -> Keys {
-        let both = |what: &str| match stage {
-            Stage::Steady => vec![format!("old {what}")],
-            Stage::Overlap => vec![format!("old {what}"), format!("new {what}")],
-            Stage::Reissue => vec![format!("new {what}"), format!("old {what}")],
+    fn keys(stage: RotationStage) -> PublicKeys {
+        let both = |kind: &str| match stage {
+            RotationStage::Steady => vec![format!("old {kind}")],
+            RotationStage::Overlap => vec![format!("old {kind}"), format!("new {kind}")],
+            RotationStage::Reissue => vec![format!("new {kind}"), format!("old {kind}")],
         };
-        let nodes = BTreeMap::from([(name("agents-1"), known(1000, 13_000))]);
-        let (authorities, verify_keys, logins) = (both("CA"), both("key"), both("login"));
+        let nodes = BTreeMap::from([(name("agents-1"), node_certificate(1000, 13_000))]);
+        let (authorities, verify_keys, login_keys) = (both("CA"), both("key"), both("login"));
         let former = vec!["lost CA".to_owned()];
-        Keys { stage, rotated: false, authorities, verify_keys, logins, former, nodes }
+        PublicKeys { stage, rotated: false, authorities, verify_keys, login_keys, former_cas: former, nodes }
     }
 
     #[test]
-    fn certificates_are_renewed_between_seven_and_eight_twelfths_of_their_life_and_not_all_at_once() {
-        let due: Vec<u64> =
-            (1..=200).map(|n| known(1000, 13_000).due_at(&name(&format!("agents-{n}"))).0).collect();
+    fn renewals_are_spread_between_seven_and_eight_twelfths_of_the_lifetime() {
+        let due: Vec<u64> = (1..=200)
+            .map(|n| node_certificate(1000, 13_000).due_at(&name(&format!("agents-{n}"))).0)
+            .collect();
         assert!(due.iter().all(|at| (8000..=9000).contains(at)), "{due:?}");
         let spread = due.iter().collect::<std::collections::BTreeSet<_>>().len();
         assert!(spread > 100, "{spread} different times");
-        let keys = Keys { former: Vec::new(), ..keys(Stage::Steady) };
+        let keys = PublicKeys { former_cas: Vec::new(), ..keys(RotationStage::Steady) };
         let at = keys.nodes[&name("agents-1")].due_at(&name("agents-1")).0;
-        let due = |now| keys.due(&name("agents-1"), Timestamp(now));
+        let due = |now| keys.renewal_due(&name("agents-1"), Timestamp(now));
         assert_eq!(due(at - 1), None);
         assert_eq!(due(at), Some(Renewal::Age));
         assert_eq!(due(13_000), Some(Renewal::Expired));
-        assert_eq!(keys.due(&name("agents-2"), Timestamp(13_000)), None, "it never joined");
+        assert_eq!(keys.renewal_due(&name("agents-2"), Timestamp(13_000)), None, "agents-2 never joined");
     }
 
     #[test]
-    fn where_components_trust_a_lost_ca_only_all_certificates_change_together_or_when_they_have_ended() {
-        let (node, after) =
-            (name("agents-1"), Keys { former: vec!["lost CA".to_owned()], ..keys(Stage::Steady) });
-        assert!(after.await_rotation() && !keys(Stage::Overlap).await_rotation());
-        assert_eq!(after.due(&node, Timestamp(12_999)), None);
-        assert_eq!(after.due(&node, Timestamp(13_000)), Some(Renewal::Expired));
-        let reissue = Keys { stage: Stage::Overlap, ..after }.advanced();
-        assert_eq!(reissue.due(&node, Timestamp(2_000)), Some(Renewal::Rotation));
+    fn after_a_lost_keyring_certificates_are_renewed_only_on_expiry_or_rotation() {
+        let (node, after) = (
+            name("agents-1"),
+            PublicKeys { former_cas: vec!["lost CA".to_owned()], ..keys(RotationStage::Steady) },
+        );
+        assert!(after.needs_rotation() && !keys(RotationStage::Overlap).needs_rotation());
+        assert_eq!(after.renewal_due(&node, Timestamp(12_999)), None);
+        assert_eq!(after.renewal_due(&node, Timestamp(13_000)), Some(Renewal::Expired));
+        let reissue = PublicKeys { stage: RotationStage::Overlap, ..after }.next_stage();
+        assert_eq!(reissue.renewal_due(&node, Timestamp(2_000)), Some(Renewal::Rotation));
     }
 
     #[test]
-    fn who_was_never_renewed_goes_on_with_what_it_joined_with() {
+    fn node_keeps_its_join_credentials_until_the_first_renewal() {
         let node = name("agents-1");
-        assert_eq!(keys(Stage::Steady).credentials(&node), None);
-        let mut renewed = keys(Stage::Steady);
+        assert_eq!(keys(RotationStage::Steady).credentials(&node), None);
+        let mut renewed = keys(RotationStage::Steady);
         renewed.nodes.get_mut(&node).expect("a node").certificate = Some("pem".to_owned());
         let credentials = renewed.credentials(&node).expect("credentials");
         assert_eq!(credentials.certificate.as_deref(), Some("pem"));
-        assert_eq!(credentials.logins, Vec::<String>::new(), "who may log in is as boot data said");
-        assert_eq!(Keys::default().credentials(&node), None, "without a keyring nothing is said of keys");
+        assert_eq!(
+            credentials.login_keys,
+            Vec::<String>::new(),
+            "the login key still comes from the user data"
+        );
+        assert_eq!(
+            PublicKeys::default().credentials(&node),
+            None,
+            "there are no credentials without a keyring"
+        );
     }
 
     #[test]
-    fn both_are_trusted_until_the_last_stage_and_the_former_no_more_after_it() {
+    fn both_cas_are_trusted_during_a_rotation_and_only_the_new_one_after() {
         let node = name("agents-1");
-        let overlap = keys(Stage::Overlap);
-        let trusted = |keys: &Keys| keys.credentials(&node).expect("credentials").authorities.clone();
+        let overlap = keys(RotationStage::Overlap);
+        let trusted = |keys: &PublicKeys| keys.credentials(&node).expect("credentials").authorities.clone();
         assert_eq!(trusted(&overlap), ["old CA", "new CA"]);
         assert_eq!(
             overlap.credentials(&node),
-            overlap.advanced().credentials(&node),
-            "nothing is new for it yet"
+            overlap.next_stage().credentials(&node),
+            "credentials do not change before the node's certificate is reissued"
         );
-        assert_eq!(overlap.due(&node, Timestamp(1000)), None, "nothing is signed anew before all trust both");
-        let reissue = overlap.advanced();
-        assert_eq!(reissue, Keys { nodes: reissue.nodes.clone(), ..keys(Stage::Reissue) });
-        assert_eq!(reissue.due(&node, Timestamp(1000)), Some(Renewal::Rotation));
-        let steady = reissue.advanced();
-        assert_eq!((trusted(&steady), steady.stage), (vec!["new CA".to_owned()], Stage::Steady));
-        assert_eq!((&steady.verify_keys[..], steady.former.len()), (&["new key".to_owned()][..], 0));
-        assert_eq!(steady.advanced(), steady);
+        assert_eq!(
+            overlap.renewal_due(&node, Timestamp(1000)),
+            None,
+            "no certificate is reissued before every node trusts both CAs"
+        );
+        let reissue = overlap.next_stage();
+        assert_eq!(reissue, PublicKeys { nodes: reissue.nodes.clone(), ..keys(RotationStage::Reissue) });
+        assert_eq!(reissue.renewal_due(&node, Timestamp(1000)), Some(Renewal::Rotation));
+        let steady = reissue.next_stage();
+        assert_eq!((trusted(&steady), steady.stage), (vec!["new CA".to_owned()], RotationStage::Steady));
+        assert_eq!((&steady.verify_keys[..], steady.former_cas.len()), (&["new key".to_owned()][..], 0));
+        assert_eq!(steady.next_stage(), steady);
     }
 
     #[test]
-    fn a_machine_lets_the_old_login_in_until_everybody_lets_in_the_new_one() {
+    fn old_ssh_login_key_is_accepted_until_the_rotation_ends() {
         let node = name("agents-1");
-        let logins = |keys: &Keys| {
-            let mut logins = keys.credentials(&node).expect("credentials").logins.clone();
-            logins.sort_unstable();
-            logins
+        let login_keys = |keys: &PublicKeys| {
+            let mut login_keys = keys.credentials(&node).expect("credentials").login_keys.clone();
+            login_keys.sort_unstable();
+            login_keys
         };
-        let overlap = keys(Stage::Overlap);
-        for stage in [&overlap, &overlap.advanced()] {
-            assert_eq!(logins(stage), ["new login", "old login"]);
+        let overlap = keys(RotationStage::Overlap);
+        for stage in [&overlap, &overlap.next_stage()] {
+            assert_eq!(login_keys(stage), ["new login", "old login"]);
         }
-        assert_eq!(logins(&overlap.advanced().advanced()), ["new login"]);
+        assert_eq!(login_keys(&overlap.next_stage().next_stage()), ["new login"]);
     }
 
     #[test]
-    fn what_components_read_does_not_change_with_the_keys_of_manifests() {
+    fn component_digest_ignores_manifest_and_login_keys() {
         let node = name("agents-1");
-        let one = keys(Stage::Overlap).credentials(&node).expect("credentials");
+        let one = keys(RotationStage::Overlap).credentials(&node).expect("credentials");
         let mut other = (*one).clone();
         other.verify_keys.pop();
-        other.logins.pop();
-        let other = other.sealed();
+        other.login_keys.pop();
+        let other = other.with_digest();
         assert_ne!(one.digest, other.digest);
-        assert_eq!(one.read_by_components(), other.read_by_components());
+        assert_eq!(one.component_digest(), other.component_digest());
     }
 }

@@ -13,7 +13,6 @@ pub mod names;
 pub mod network;
 pub mod os;
 pub mod package;
-pub mod planted;
 pub mod preflight;
 pub mod resource;
 pub mod settings;

@@ -1,11 +1,13 @@
-//! The whole desired state of one node, its signature and its number.
+//! The manifest: the complete, signed and numbered desired state of one node.
 //!
-//! A manifest is complete: the agent renders nothing and chooses nothing. Its generation only grows; a node refuses an
-//! older generation, and the same generation with other content. So stale, repeated and concurrent installers are harmless.
+//! The agent renders nothing and chooses nothing. The generation only grows: a node rejects an older
+//! generation, and the same generation with different content. Stale, repeated and concurrent CLI runs are
+//! therefore harmless.
 //!
-//! The form may grow: whoever reads one is judged by the version that wrote it. So the digests that others compare (of the
-//! content, of each component) stand in the signed bytes and are never computed again, and a relay reads no more than the
-//! [`ManifestHead`]. What a node compares with its own ledger it computes itself, from the fields that a process reads.
+//! Newer versions may add fields. The digests that different binaries compare (of the content and of each
+//! component) are therefore stored in the signed bytes and never recomputed, and a relay parses only the
+//! [`ManifestHeader`]. The digests that a node compares with its own state file are computed on the node,
+//! from the fields that a process reads.
 
 mod placeholder;
 mod signed;
@@ -24,23 +26,25 @@ use crate::membership::MemberChange;
 use crate::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use crate::network::Port;
 use crate::preflight::Preflight;
-pub use signed::{HeadError, ManifestHead, SignedManifest};
+pub use signed::{HeaderError, ManifestHeader, SignedManifest};
 
-/// The version of the manifest's form; an agent refuses one it does not know.
+/// The manifest format version. An agent rejects a version that it does not know.
 pub const MANIFEST_FORMAT: u32 = 1;
 
-/// Where the agent keeps components, extracted, side by side.
+/// The directory in which the agent unpacks component bundles, with all versions side by side.
 pub const STORE_DIR: &str = "/opt/castrum/store";
-/// The link to the active set; one rename switches all of it. `ACTIVE_DIR/<component>/{store,config,unit}`.
+/// The symlink to the active release, which one rename switches atomically. The layout is
+/// `ACTIVE_DIR/<component>/{store,config,unit}`.
 pub const ACTIVE_DIR: &str = "/opt/castrum/active";
-/// The agent's own state: ledger, keys, depot.
+/// The agent's state directory: state file, keys and artifact store.
 pub const STATE_DIR: &str = "/var/lib/castrum";
-/// Where files lie that a process reads at its first start only: `FIRST_DIR/<component>`.
-pub const FIRST_DIR: &str = "/var/lib/castrum/first";
+/// The directory for bootstrap config, which a process reads only at its first start. It has one subdirectory
+/// per component.
+pub const BOOTSTRAP_CONFIG_DIR: &str = "/var/lib/castrum/first";
 /// The node's certificates and key: `ca.crt`, `node.crt`, `node.key`; also `admin-ca.crt` on masters and `local.pem` on agents.
 pub const PKI_DIR: &str = "/var/lib/castrum/pki";
 
-/// Everything that one node shall be.
+/// The complete desired state of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
@@ -48,155 +52,172 @@ pub struct Manifest {
     pub format_version: u32,
     /// The cluster.
     pub cluster: ClusterId,
-    /// The cluster's name, for people.
+    /// The cluster's name, for display.
     pub cluster_name: ClusterName,
-    /// The node that this is for.
+    /// The node that this manifest is for.
     pub node: NodeName,
-    /// What the node is for.
+    /// The node's role.
     pub role: Role,
-    /// The machine that it is for, as [`NodeStatus::incarnation`](crate::status::NodeStatus::incarnation) names it. Another one
-    /// of the same name takes up nothing of it: what that one was a member of does not know it. `None`: any.
+    /// The machine that this manifest is for, as reported in the node's status; `None` matches any machine. A
+    /// replacement with the same node name rejects the manifest, because it does not have its predecessor's
+    /// memberships.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
     /// Grows with every change of content.
     pub generation: u64,
-    /// The digest of all but the generation and the probation, as [`Self::sealed`] computes it: nobody else does.
+    /// The digest of all fields except `generation` and `bake`. Only [`Self::with_digest`] computes it.
     pub content: Digest,
-    /// The agent that the node shall run.
+    /// The agent binary that the node should run.
     pub agent: Blob,
-    /// The masters, in order of name: where manifests and blobs come from and status goes to.
+    /// The masters, sorted by name. The node fetches manifests and blobs from them and sends them its status.
     pub masters: Vec<Peer>,
-    /// What the machine must have before anything is laid down on it; `None`: nothing is asked for.
+    /// The requirements that the machine must meet before anything is installed; `None` if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preflight: Option<Arc<Preflight>>,
-    /// Nodes that are set aside: what is lacking between this one and them is theirs to mend, and keeps nothing back here.
+    /// Nodes that are marked as failed. Preflight failures between this node and one of them do not block
+    /// this node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub excused: BTreeSet<NodeName>,
-    /// When a change of what runs counts as good, and when the node goes back; without it the node never does.
+    pub failed_peers: BTreeSet<NodeName>,
+    /// When a change counts as good and when the node rolls it back. With `None`, the node never rolls back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub probation: Option<ProbationTerms>,
-    /// Whether the node takes workload.
+    pub bake: Option<BakePolicy>,
+    /// Whether the node accepts workload.
     #[serde(default, skip_serializing_if = "Availability::is_active")]
     pub availability: Availability,
-    /// What the node shows and trusts; `None`: what it was given and told when it joined.
+    /// The node's certificate and trusted keys; `None` keeps those that it joined with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Arc<Credentials>>,
     /// The blueprint's `access.authorizedKeys`: SSH public keys that may log in as the user `castrum`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorized_keys: Vec<String>,
-    /// What the node is asked to do about the members of a component, once.
+    /// Membership changes that this node must perform once, by component.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub orders: BTreeMap<ComponentName, MemberOrder>,
-    /// Components that are to be as they were before the node's last change, with their digests of then.
+    pub member_operations: BTreeMap<ComponentName, MemberOperation>,
+    /// For a batch rollback: the components to revert, with their digests from before the node's last change.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub recall: BTreeMap<ComponentName, Digest>,
-    /// The components whose wave has opened, in boot order.
+    pub batch_rollback: BTreeMap<ComponentName, Digest>,
+    /// The components whose wave has started, in boot order.
     pub components: Vec<Arc<ComponentManifest>>,
 }
 
-/// A change of the members of a component, as one of them is asked for it.
+/// A request to one member of a component to add, promote or remove another member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct MemberOrder {
-    /// Tells it from every other change of these members. What was done once is not done again.
+pub struct MemberOperation {
+    /// Identifies the operation within the component, so that the node performs it only once.
     pub serial: u64,
-    /// What becomes of a member.
-    pub what: MemberChange,
-    /// The node that it is about.
+    /// The change to make.
+    pub kind: MemberChange,
+    /// The node to add, promote or remove.
     pub node: NodeName,
     /// That node's address.
     pub address: IpAddr,
-    /// Run by `sh -eu` as root with the node's name and address while the component is healthy here, until it succeeds.
+    /// The script that makes the change. The agent runs it as root with `sh -eu`, passing the node's name and
+    /// address, and retries it until it succeeds. It runs only while the component is healthy on this node.
     pub script: String,
 }
 
-/// How long a change of what runs is on probation. Times are in seconds.
+/// How long a node watches a change before it keeps the change or rolls it back. Times are in seconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProbationTerms {
-    /// How long it may take until all that ran before is healthy again.
-    pub settle: u32,
-    /// For how long it must then stay so.
-    pub steady: u32,
-    /// How long what runs on the node may take to go elsewhere before that which it runs in is restarted; 0: it is not sent away.
+pub struct BakePolicy {
+    /// The time within which all components that ran before the change must be healthy again.
+    pub ready_timeout: u32,
+    /// How long those components must then stay healthy.
+    pub min_healthy: u32,
+    /// The time allowed to drain the node before a component that runs tasks is restarted; 0 disables
+    /// draining.
     #[serde(default)]
-    pub drain: u32,
-    /// Components whose version before is let in nowhere any more: once another one was started, the node does not go back.
+    pub drain_timeout: u32,
+    /// Components whose previous version the cluster no longer accepts. The node cannot roll back once their
+    /// upgrade has begun.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub for_good: BTreeSet<ComponentName>,
-    /// The nodes that get the change together, and go back from it together.
+    pub irreversible: BTreeSet<ComponentName>,
+    /// The batch of nodes that receive the change together and roll it back together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub batch: Option<Batch>,
 }
 
-/// Agents that are given a change in the same round.
+/// Agents that receive a change in the same round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// Tells it from every other batch.
+    /// The unique name of the batch.
     pub name: String,
-    /// The names of earlier ones of which a node was still being drained then: it goes back with these as well.
+    /// Earlier batches that were still draining a node when this batch started. This batch also rolls back
+    /// with them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub beside: BTreeSet<String>,
+    pub overlapping: BTreeSet<String>,
 }
 
 impl Manifest {
-    /// The same with its `content` computed, from components that are sealed.
+    /// Returns the manifest with `content` computed. The components must already have their digests.
     #[must_use]
-    pub fn sealed(mut self) -> Self {
+    pub fn with_digest(mut self) -> Self {
         let (generation, components) =
             (std::mem::take(&mut self.generation), std::mem::take(&mut self.components));
-        // How long a change is tried makes no manifest another one.
-        let probation = self.probation.take();
+        // The bake policy is not part of the content.
+        let bake = self.bake.take();
         self.content = Digest::of(b"");
         let digests: Vec<&Digest> = components.iter().map(|component| &component.digest).collect();
         let restores: Vec<_> = components.iter().filter_map(|component| component.restore.as_ref()).collect();
         // The requirements contain hints, so their own digest stands in for them.
         let preflight = self.preflight.take();
         let content =
-            digest_of(&(&self, digests, restores, preflight.as_ref().map(|preflight| &preflight.of)));
-        Self { generation, content, preflight, probation, components, ..self }
+            digest_of(&(&self, digests, restores, preflight.as_ref().map(|preflight| &preflight.digest)));
+        Self { generation, content, preflight, bake, components, ..self }
     }
 
-    /// The digest that one of its components is to be applied with: its own, unless it is recalled.
-    pub fn applied<'a>(&'a self, component: &'a ComponentManifest) -> &'a Digest {
-        self.recall.get(&component.name).unwrap_or(&component.digest)
+    /// The digest that `component` should be applied with: its own, or the previous one during a batch
+    /// rollback.
+    pub fn desired_digest<'a>(&'a self, component: &'a ComponentManifest) -> &'a Digest {
+        self.batch_rollback.get(&component.name).unwrap_or(&component.digest)
     }
 
-    /// A component, and those of the node that it requires, through however many others.
-    pub fn below(&self, component: &ComponentName) -> BTreeSet<&ComponentName> {
-        let mut below = BTreeSet::new();
-        // What requires comes after what it requires.
+    /// Returns `component` and its transitive dependencies on this node.
+    pub fn with_dependencies(&self, component: &ComponentName) -> BTreeSet<&ComponentName> {
+        let mut dependencies = BTreeSet::new();
+        // Dependents come after their dependencies, so one reverse pass is enough.
         for other in self.components.iter().rev() {
             let required = || {
-                self.components.iter().any(|c| below.contains(&c.name) && c.requires.contains(&other.name))
+                self.components
+                    .iter()
+                    .any(|c| dependencies.contains(&c.name) && c.requires.contains(&other.name))
             };
             if other.name == *component || required() {
-                below.insert(&other.name);
+                dependencies.insert(&other.name);
             }
         }
-        below
+        dependencies
     }
 
-    /// The components that require `below` on the node, through however many others.
-    pub fn standing_on(&self, below: &ComponentName) -> BTreeSet<&ComponentName> {
-        let mut above: BTreeSet<&ComponentName> = BTreeSet::new();
-        // What is required comes before what requires it.
+    /// The components on this node that depend on `dependency`, directly or transitively.
+    pub fn dependents(&self, dependency: &ComponentName) -> BTreeSet<&ComponentName> {
+        let mut dependents: BTreeSet<&ComponentName> = BTreeSet::new();
+        // Dependencies come before their dependents, so one pass is enough.
         for component in &self.components {
-            if component.requires.iter().any(|required| required == below || above.contains(required)) {
-                above.insert(&component.name);
+            if component
+                .requires
+                .iter()
+                .any(|required| required == dependency || dependents.contains(required))
+            {
+                dependents.insert(&component.name);
             }
         }
-        above
+        dependents
     }
 
-    /// The same, as far as it has a membership of its own: what that was goes with what it stood on.
-    pub fn founded_on(&self, below: &ComponentName) -> impl Iterator<Item = &ComponentName> {
-        let above = self.standing_on(below);
-        let founded = self.components.iter().filter(|component| component.membership.is_some());
-        founded.map(|component| &component.name).filter(move |name| above.contains(name))
+    /// The dependents of `dependency` that have a membership of their own. Those memberships are lost with
+    /// that of `dependency`.
+    pub fn dependents_with_membership(
+        &self,
+        dependency: &ComponentName,
+    ) -> impl Iterator<Item = &ComponentName> {
+        let dependents = self.dependents(dependency);
+        let with_membership = self.components.iter().filter(|component| component.membership.is_some());
+        with_membership.map(|component| &component.name).filter(move |name| dependents.contains(name))
     }
 }
 
-/// A node that others talk to.
+/// The name and address of a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
     /// Its name.
@@ -205,117 +226,121 @@ pub struct Peer {
     pub address: IpAddr,
 }
 
-/// One component as one node shall run it.
+/// The desired state of one component on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ComponentManifest {
     /// The component.
     pub name: ComponentName,
-    /// Its place in the boot order.
+    /// The component's position in the boot order.
     pub wave: u32,
-    /// The components of the same node that must run before it.
+    /// The components on the same node that must run before this one.
     pub requires: BTreeSet<ComponentName>,
-    /// Its files; `None` if it has none.
+    /// The archive with the component's files; `None` if it has no files.
     pub bundle: Option<Blob>,
     /// The system account that it runs as.
     pub account: Option<String>,
-    /// Data folders.
-    pub folders: Vec<FolderManifest>,
+    /// Data directories.
+    pub directories: Vec<DirectoryManifest>,
     /// Rendered config files, by path in the config tree.
     pub config: BTreeMap<String, String>,
-    /// Those of the config files that its process reads again when it is told to.
+    /// The config files that the process can reload without a restart.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub reload: BTreeSet<String>,
-    /// Files that are laid down whenever its process is started and read at the first start only, by path under
-    /// `FIRST_DIR/<name>`. They are in no digest: what they say changes nothing that runs.
+    /// Files that the process reads only at its first start, by path in the component's bootstrap config
+    /// directory. The agent writes them before every start. No digest covers them, because they do not affect
+    /// a running process.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub first: BTreeMap<String, String>,
+    pub bootstrap_config: BTreeMap<String, String>,
     /// The rendered systemd unit `castrum-<name>.service`.
     pub unit: Option<String>,
-    /// How it becomes part of the cluster.
+    /// How the component joins its cluster.
     pub membership: Option<MembershipManifest>,
-    /// What the node hands to peers.
-    pub facts: BTreeMap<String, FactManifest>,
-    /// What must hold for it to count as healthy.
+    /// Values that this node provides to peers, such as join tokens.
+    pub outputs: BTreeMap<String, OutputManifest>,
+    /// The component's health checks and upgrade gates.
     pub checks: Vec<Check>,
-    /// What its data is to be replaced by, once.
+    /// A snapshot to restore the component's data from, once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreManifest>,
-    /// How its workload is kept from nodes, and sent away.
+    /// The calls that cordon and drain a node in this component.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityCalls>,
-    /// The digest of what its process reads of the node's credentials, where it reads them and they are not those that the node
-    /// joined with.
+    /// The digest of the node credentials that the process reads; `None` if it reads none, or if they are
+    /// unchanged since the node joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
-    /// The digest of the whole, as [`Self::sealed`] computes it: what a status names as applied. Nobody else computes it. What its
-    /// data is once replaced by makes no component another one.
+    /// The digest that a node's status reports as applied. Only [`Self::with_digest`] computes it. It covers
+    /// neither `restore` nor `bootstrap_config`.
     pub digest: Digest,
-    /// The digests that were asked for already. A clone has none, and only a clone may be changed.
+    /// Cached digests. Cloning clears the cache, so modify only a fresh clone.
     #[serde(skip)]
-    pub digests: Digests,
+    pub digests: DigestCache,
 }
 
-/// The digests that a node compares with its ledger, each computed once: nodes decide often, and about the same. An agent
-/// that computed them otherwise would restart what runs, so a test pins their form.
+/// Caches the digests that a node compares with its state file in every round.
+///
+/// A test pins their values, because an agent that computed them differently would restart running
+/// components.
 #[derive(Default)]
-pub struct Digests {
+pub struct DigestCache {
     process: OnceLock<Digest>,
-    fixed: OnceLock<Digest>,
+    restart: OnceLock<Digest>,
     config: OnceLock<Digest>,
     unit: OnceLock<Digest>,
 }
 
-impl Clone for Digests {
+impl Clone for DigestCache {
     fn clone(&self) -> Self {
         Self::default()
     }
 }
 
-impl PartialEq for Digests {
+impl PartialEq for DigestCache {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl std::fmt::Debug for Digests {
+impl std::fmt::Debug for DigestCache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("..")
     }
 }
 
 impl ComponentManifest {
-    /// The checks that must be ok for it to count as healthy.
+    /// The checks that must pass for the component to be healthy. Upgrade gates are excluded.
     pub fn health_checks(&self) -> impl Iterator<Item = &Check> {
-        self.checks.iter().filter(|check| !check.for_changes)
+        self.checks.iter().filter(|check| !check.upgrade_gate)
     }
 
-    /// The same with its `digest` computed.
+    /// Returns the component with `digest` computed.
     #[must_use]
-    pub fn sealed(mut self) -> Self {
-        let (first, restore) = (std::mem::take(&mut self.first), self.restore.take());
+    pub fn with_digest(mut self) -> Self {
+        let (bootstrap_config, restore) = (std::mem::take(&mut self.bootstrap_config), self.restore.take());
         self.digest = Digest::of(b"");
         self.digest = digest_of(&self);
-        Self { first, restore, ..self }
+        Self { bootstrap_config, restore, ..self }
     }
 
-    /// The digest of what its process reads: a restart is due when it changes, or a reload.
+    /// The digest of all inputs of the process. A change needs a restart or a reload.
     pub fn process_digest(&self) -> Digest {
-        let read = || match &self.credentials {
+        let compute = || match &self.credentials {
             None => digest_of(&(&self.bundle, &self.account, &self.config, &self.unit)),
-            Some(read) => digest_of(&(&self.bundle, &self.account, &self.config, &self.unit, read)),
+            Some(compute) => digest_of(&(&self.bundle, &self.account, &self.config, &self.unit, compute)),
         };
-        self.digests.process.get_or_init(read).clone()
+        self.digests.process.get_or_init(compute).clone()
     }
 
-    /// The digest of that part of it which only a restart takes up; `None` where a reload takes up nothing.
-    pub fn fixed_digest(&self) -> Option<Digest> {
-        let fixed = || {
+    /// The digest of the process inputs that only a restart applies; `None` if the component reloads no
+    /// files.
+    pub fn restart_digest(&self) -> Option<Digest> {
+        let compute = || {
             let config = self.config.iter().filter(|(path, _)| !self.reload.contains(*path));
             let config: BTreeMap<_, _> = config.collect();
             digest_of(&(&self.bundle, &self.account, config, &self.unit, &self.credentials))
         };
-        (!self.reload.is_empty()).then(|| self.digests.fixed.get_or_init(fixed).clone())
+        (!self.reload.is_empty()).then(|| self.digests.restart.get_or_init(compute).clone())
     }
 
     /// The digest of its unit.
@@ -335,18 +360,19 @@ impl ComponentManifest {
 }
 
 fn digest_of(data: &impl Serialize) -> Digest {
-    Digest::of(&serde_json::to_vec(data).expect("a component is plain data"))
+    Digest::of(&serde_json::to_vec(data).expect("a manifest serializes to JSON"))
 }
 
-/// What a component's data is replaced by.
+/// A request to replace a component's data with a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreManifest {
-    /// Tells it from every other restore. What was laid down once is not laid down again.
+    /// Identifies the restore, so that the node performs it only once.
     pub id: String,
-    /// The snapshot, as it was taken.
+    /// The snapshot to restore.
     pub snapshot: Blob,
-    /// Run by `sh -eu` as root while the component's process does not run, with the path of the snapshot and the id.
+    /// The restore script. The agent runs it as root with `sh -eu` while the component is stopped, passing
+    /// the snapshot path and `id`.
     pub script: String,
 }
 
@@ -359,9 +385,9 @@ pub struct Blob {
     pub size: u64,
 }
 
-/// A data folder with its owner resolved.
+/// A data directory with its owner resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FolderManifest {
+pub struct DirectoryManifest {
     /// An absolute path.
     pub path: String,
     /// The owning account.
@@ -370,123 +396,127 @@ pub struct FolderManifest {
     pub mode: u32,
 }
 
-/// How a component becomes part of the cluster on this node.
+/// How a component joins its cluster on this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MembershipManifest {
-    /// Holds when the node is a member; then nothing is called.
+    /// Passes if the node is already a member, in which case no call is made.
     pub member: Assertion,
-    /// Called in order until `member` holds.
+    /// The calls that join the cluster, made in order until `member` passes.
     pub calls: Vec<Call>,
-    /// The node that facts in the calls' bodies are asked of; `None` on the founder.
-    pub facts_from: Option<Peer>,
-    /// Which founding of the platform this is about: whoever is a member by an earlier one leaves that first.
-    #[serde(default, skip_serializing_if = "is_first")]
-    pub founding: u64,
-    /// Called in order to leave what was founded before, or what it has joined half way.
+    /// The node that provides the outputs used in the call bodies; `None` on the bootstrap node.
+    pub outputs_from: Option<Peer>,
+    /// The cluster's epoch, which grows with each re-bootstrap. A member of an earlier epoch leaves before it
+    /// joins.
+    #[serde(default, skip_serializing_if = "is_first_epoch")]
+    pub epoch: u64,
+    /// The calls that leave the cluster of an earlier epoch, or undo a partial join, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leave: Vec<Call>,
-    /// The TCP ports that nobody listens on any more once that is left.
+    /// The TCP ports that are free again once the node has left.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ports: BTreeSet<Port>,
 }
 
-/// Whether `founding` is the first bootstrap. Serializers omit that value.
-pub fn is_first(founding: &u64) -> bool {
-    *founding == 0
+/// Whether `epoch` is that of the first bootstrap. Serializers omit that value.
+pub fn is_first_epoch(epoch: &u64) -> bool {
+    *epoch == 0
 }
 
-/// Something that can be asserted about a node.
+/// A probe that the agent runs on a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Assertion {
-    /// An HTTP answer is as expected.
+    /// An HTTP response matches expectations.
     Http(HttpAssertion),
     /// A TCP connection is accepted at `host:port`.
     Tcp(String),
-    /// A command ends with 0 (ok), 1 (warning), 2 (critical); anything else, and no end in time, is unknown.
+    /// A command exits with 0 (ok), 1 (warning) or 2 (critical). Any other exit code, or a timeout, is
+    /// unknown.
     Exec(Vec<String>),
 }
 
-/// What is expected of an HTTP answer.
+/// An HTTP request and its expected response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct HttpAssertion {
     /// A Unix socket to connect to instead of the URL's host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket: Option<String>,
-    /// What is asked for.
+    /// The URL to request.
     pub url: String,
     /// The expected status code; any 2xx if left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
-    /// Where in the answer the expected value stands (JSON pointer, RFC 6901).
+    /// The JSON pointer (RFC 6901) to the value in the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pointer: Option<String>,
-    /// The expected value at `pointer`, or at `each` of every element there.
+    /// The expected value at `pointer`, or at `each` in every element of that list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub equals: Option<Value>,
-    /// `pointer` leads to a list with at least one element, and this is where in every element the value stands.
+    /// The JSON pointer to the value in each element. `pointer` must then lead to a non-empty list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
-    /// With `each`: only those elements count that have something here.
+    /// With `each`: only elements that have a value at this pointer are checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub having: Option<String>,
-    /// Nothing is expected at `pointer`: it is missing, null, or empty.
+    /// Expects the value at `pointer` to be missing, null or empty.
     #[serde(default, skip_serializing_if = "is_false")]
     pub absent: bool,
-    /// Where in the answer the node's own name stands: it leads if that is what stands at `pointer`. With `own`: where in the
-    /// node's own element `true` stands if it leads.
+    /// Detects the leader. The JSON pointer to the node's own name: the node is the leader if that equals the
+    /// value at `pointer`. With `own`: the pointer to a flag in the node's element that is `true` on the
+    /// leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leads: Option<String>,
-    /// Which element of the list at `pointer` is about the node itself.
+    /// Selects the node's own element in the list at `pointer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own: Option<Box<OwnElement>>,
-    /// The JSON body that is sent, by `POST`; without one it is asked by `GET`.
+    /// A JSON body to send with `POST`. Without a body, the method is `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Value>,
 }
 
-/// What tells the element of a list that is about the node itself.
+/// Selects the list element that describes this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OwnElement {
-    /// Where in the element it stands.
+    /// The JSON pointer to the identifying value in each element.
     pub at: String,
-    /// What stands there.
+    /// The value that identifies this node.
     pub equals: String,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a function of a reference")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_false(flag: &bool) -> bool {
     !flag
 }
 
-/// A value that a node hands to peers of the given roles.
+/// A value that a node provides to peers of the given roles.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct FactManifest {
-    /// What is called to read it.
+pub struct OutputManifest {
+    /// The call that reads the value.
     pub call: Call,
-    /// Where in the answer it stands.
+    /// The JSON pointer to the value in the response.
     pub pointer: String,
-    /// Who may ask.
+    /// The roles that may request the value.
     pub roles: BTreeSet<Role>,
 }
 
 /// The longest pause between two runs of a failing check, in seconds, whatever its interval.
 pub const FAILING_CHECK_SECONDS: u32 = 30;
 
-/// A check as a node runs it.
+/// A health check or upgrade gate that a node runs periodically.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Check {
     /// Its name, unique in the component.
     pub name: String,
-    /// What is asserted.
+    /// The probe to run.
     pub assert: Assertion,
-    /// Seconds between two runs once it is ok.
+    /// Seconds between runs while the check passes.
     pub every: u32,
     /// Seconds after which a run counts as failed.
     pub timeout: u32,
-    /// Whether it says if masters may be changed now, and nothing of whether the component is healthy.
+    /// Whether this check only decides if masters may be changed now. An upgrade gate does not affect the
+    /// component's health.
     #[serde(default, skip_serializing_if = "is_false")]
-    pub for_changes: bool,
+    pub upgrade_gate: bool,
 }

@@ -1,13 +1,13 @@
-//! Charters: who the members of a quorum store, or of another thing that masters are members of, are now.
+//! Member lists of components that masters form a cluster in, such as the quorum store.
 //!
 //! ```text
-//! (pinned at the founding) ──▶ seats ──change pinned──▶ asked of one sitting member ──done──▶ seats as they are then ──▶ ...
+//! (pinned at bootstrap) ──▶ members ──change pinned──▶ requested from a member ──completed──▶ new members ──▶ ...
 //!
-//!   a seat:  (none) ──admit──▶ learning ──promote──▶ voting ──expel──▶ (none)
+//!   one member:  (none) ──add──▶ learner ──promote──▶ voter ──remove──▶ (none)
 //! ```
 //!
-//! A charter is written to the lock file before a change is asked for, so that a run that dies goes on with the same change, and
-//! nobody ever begins a second one beside it.
+//! A change is written to the lock file before it is requested. After an interrupted run, the next run
+//! therefore resumes the same change and never starts a second one concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,150 +16,160 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::{ComponentName, NodeName};
 
-/// The charters of a cluster, by component.
-pub type Charters = BTreeMap<ComponentName, Charter>;
+/// The member lists of a cluster, by component.
+pub type MemberLists = BTreeMap<ComponentName, MemberList>;
 
 /// The members of one component.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Charter {
-    /// Grows with everything that is written to it.
+pub struct MemberList {
+    /// Incremented by every update.
     pub serial: u64,
-    /// The members, by the name of their node.
-    pub seats: BTreeMap<NodeName, Seat>,
-    /// The change that is under way.
+    /// The members, by node name.
+    pub members: BTreeMap<NodeName, Member>,
+    /// The change in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub change: Option<Pending>,
+    pub change: Option<PendingMemberChange>,
 }
 
-/// One member. Another machine of the same name has another address, and is another member.
+/// One member of a component. A replacement machine with the same node name has a different address and is a
+/// different member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Seat {
-    /// The address that the others know it by.
+pub struct Member {
+    /// The address that the other members use for this member.
     pub address: IpAddr,
-    /// How it came to be a member.
-    pub since: Since,
-    /// Whether it follows without a vote.
+    /// How the node became a member.
+    pub origin: MemberOrigin,
+    /// Whether the member is a non-voting learner.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub learning: bool,
+    pub is_learner: bool,
 }
 
-/// How a node came to be a member.
+/// How a node became a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Since {
-    /// It was there when what it is a member of was founded.
-    Founding,
-    /// It was admitted later: it joins what is there.
-    Admission,
+pub enum MemberOrigin {
+    /// The node was an initial member when the component was bootstrapped.
+    Bootstrap,
+    /// The node was added to the running cluster later.
+    Added,
 }
 
-/// A change of the members that one of them is asked for.
+/// A membership change that has been requested and has not completed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Pending {
-    /// The member that is asked.
-    pub asked: NodeName,
-    /// What for.
-    pub what: MemberChange,
-    /// The node that it is about.
+pub struct PendingMemberChange {
+    /// The existing member that performs the change.
+    pub executor: NodeName,
+    /// The change to make.
+    pub kind: MemberChange,
+    /// The node to add, promote or remove.
     pub node: NodeName,
     /// That node's address.
     pub address: IpAddr,
 }
 
-/// What becomes of a member.
+/// The kind of a membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberChange {
-    /// It is let in, without a vote where there is such a thing.
-    Admit,
-    /// It is given a vote.
+    /// Add a member, as a learner if the component supports learners.
+    Add,
+    /// Promote a learner to a voter.
     Promote,
-    /// It is a member no more.
-    Expel,
+    /// Remove a member.
+    Remove,
 }
 
 impl MemberChange {
-    /// The word for it.
+    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::Admit => "admit",
+            Self::Add => "add",
             Self::Promote => "promote",
-            Self::Expel => "expel",
+            Self::Remove => "remove",
         }
     }
 }
 
-impl Charter {
-    /// The members with a vote.
-    pub fn voters(&self) -> impl Iterator<Item = (&NodeName, &Seat)> {
-        self.seats.iter().filter(|(_, seat)| !seat.learning)
+impl MemberList {
+    /// The voting members.
+    pub fn voters(&self) -> impl Iterator<Item = (&NodeName, &Member)> {
+        self.members.iter().filter(|(_, member)| !member.is_learner)
     }
 
-    /// The same with a change that `pending` asks for under way.
+    /// Returns the next version of the list, with `pending` in progress.
     #[must_use]
-    pub fn asking(&self, pending: Pending) -> Self {
-        Self { serial: self.serial + 1, seats: self.seats.clone(), change: Some(pending) }
+    pub fn begin_change(&self, pending: PendingMemberChange) -> Self {
+        Self { serial: self.serial + 1, members: self.members.clone(), change: Some(pending) }
     }
 
-    /// The same once the change that is under way is done.
+    /// Returns the next version of the list, with the pending change applied.
     #[must_use]
-    pub fn done(&self) -> Self {
-        let mut next = Self { serial: self.serial + 1, seats: self.seats.clone(), change: None };
-        let Some(Pending { what, node, address, .. }) = self.change.clone() else { return next };
-        let since = Since::Admission;
-        match what {
-            MemberChange::Admit => drop(next.seats.insert(node, Seat { address, since, learning: true })),
+    pub fn complete_change(&self) -> Self {
+        let mut next = Self { serial: self.serial + 1, members: self.members.clone(), change: None };
+        let Some(PendingMemberChange { kind, node, address, .. }) = self.change.clone() else { return next };
+        let origin = MemberOrigin::Added;
+        match kind {
+            MemberChange::Add => {
+                next.members.insert(node, Member { address, origin, is_learner: true });
+            }
             MemberChange::Promote => {
-                if let Some(seat) = next.seats.get_mut(&node) {
-                    seat.learning = false;
+                if let Some(member) = next.members.get_mut(&node) {
+                    member.is_learner = false;
                 }
             }
-            MemberChange::Expel => drop(next.seats.remove(&node)),
+            MemberChange::Remove => drop(next.members.remove(&node)),
         }
         next
     }
 
-    /// The same members of what all of them begin anew together: nobody only learns, and nothing is asked for any more.
+    /// Returns the list for a re-bootstrap: every member is an initial voter, and no change is pending.
     #[must_use]
-    pub fn begun_anew(&self) -> Self {
-        let anew = |seat: &Seat| Seat { address: seat.address, since: Since::Founding, learning: false };
-        let seats = self.seats.iter().map(|(node, seat)| (node.clone(), anew(seat))).collect();
-        Self { serial: self.serial + 1, seats, change: None }
+    pub fn rebootstrapped(&self) -> Self {
+        let initial_voter = |member: &Member| Member {
+            address: member.address,
+            origin: MemberOrigin::Bootstrap,
+            is_learner: false,
+        };
+        let members =
+            self.members.iter().map(|(node, member)| (node.clone(), initial_voter(member))).collect();
+        Self { serial: self.serial + 1, members, change: None }
     }
 
-    /// The same without members that are lost, where they take nobody's vote along.
+    /// Returns the list without the `lost` members. For components in which dropping a member does not affect
+    /// quorum.
     #[must_use]
-    pub fn without(&self, lost: &BTreeSet<NodeName>) -> Self {
+    pub fn without_members(&self, lost: &BTreeSet<NodeName>) -> Self {
         let mut next = Self { serial: self.serial + 1, ..self.clone() };
-        next.seats.retain(|node, _| !lost.contains(node));
+        next.members.retain(|node, _| !lost.contains(node));
         next
     }
 
-    /// The same with a member that becomes one by itself.
+    /// Returns the list with a voter that joins on its own, without a member operation.
     #[must_use]
-    pub fn seating(&self, node: NodeName, address: IpAddr) -> Self {
+    pub fn with_member(&self, node: NodeName, address: IpAddr) -> Self {
         let mut next = Self { serial: self.serial + 1, ..self.clone() };
-        next.seats.insert(node, Seat { address, since: Since::Admission, learning: false });
+        next.members.insert(node, Member { address, origin: MemberOrigin::Added, is_learner: false });
         next
     }
 
-    /// The seat of a node at an address.
-    pub fn seat_at(&self, node: &NodeName, address: IpAddr) -> Option<&Seat> {
-        self.seats.get(node).filter(|seat| seat.address == address)
+    /// The member for `node`, if it has this address.
+    pub fn member_at(&self, node: &NodeName, address: IpAddr) -> Option<&Member> {
+        self.members.get(node).filter(|member| member.address == address)
     }
 }
 
-/// Takes a next charter down, if nothing else was written since the one that it was made from. False if something was.
-pub fn pinned(charters: &mut Charters, component: &ComponentName, next: &Charter) -> bool {
-    let held = charters.get(component);
-    let follows = held.map_or(next.serial == 0, |held| held.serial + 1 == next.serial);
+/// Stores `next` if it directly follows the stored list (compare-and-swap on `serial`). Returns `false` if
+/// another update came first.
+pub fn pin_member_list(member_lists: &mut MemberLists, component: &ComponentName, next: &MemberList) -> bool {
+    let stored = member_lists.get(component);
+    let follows = stored.map_or(next.serial == 0, |stored| stored.serial + 1 == next.serial);
     if !follows {
-        return held == Some(next);
+        return stored == Some(next);
     }
-    charters.insert(component.clone(), next.clone());
+    member_lists.insert(component.clone(), next.clone());
     true
 }
 
@@ -172,23 +182,42 @@ mod tests {
     }
 
     #[test]
-    fn a_member_goes_from_admission_over_its_vote_to_its_end() {
+    fn member_is_added_promoted_and_removed() {
         let component: ComponentName = "store".parse().expect("a name");
         let address: IpAddr = "10.0.0.2".parse().expect("an address");
-        let ask = |what| Pending { asked: name("a-1"), what, node: name("a-2"), address };
-        let mut charters = Charters::new();
-        let first = Charter::default();
-        assert!(pinned(&mut charters, &component, &first) && pinned(&mut charters, &component, &first));
-        let asked = first.asking(ask(MemberChange::Admit));
-        assert!(pinned(&mut charters, &component, &asked));
-        assert!(!pinned(&mut charters, &component, &first.asking(ask(MemberChange::Expel))), "another run's");
-        let learning = asked.done();
-        assert!(pinned(&mut charters, &component, &learning));
-        assert_eq!((learning.voters().count(), learning.seats.len(), learning.change.clone()), (0, 1, None));
-        let voting = learning.asking(ask(MemberChange::Promote)).done();
+        let change = |kind| PendingMemberChange { executor: name("a-1"), kind, node: name("a-2"), address };
+        let mut member_lists = MemberLists::new();
+        let first = MemberList::default();
+        assert!(
+            pin_member_list(&mut member_lists, &component, &first)
+                && pin_member_list(&mut member_lists, &component, &first)
+        );
+        let adding = first.begin_change(change(MemberChange::Add));
+        assert!(pin_member_list(&mut member_lists, &component, &adding));
+        assert!(
+            !pin_member_list(
+                &mut member_lists,
+                &component,
+                &first.begin_change(change(MemberChange::Remove))
+            ),
+            "a concurrent change is rejected"
+        );
+        let learning = adding.complete_change();
+        assert!(pin_member_list(&mut member_lists, &component, &learning));
+        assert_eq!(
+            (learning.voters().count(), learning.members.len(), learning.change.clone()),
+            (0, 1, None)
+        );
+        let voting = learning.begin_change(change(MemberChange::Promote)).complete_change();
         assert_eq!(voting.voters().count(), 1);
-        assert!(voting.seat_at(&name("a-2"), "10.0.0.3".parse().expect("an address")).is_none());
-        assert_eq!(voting.asking(ask(MemberChange::Expel)).done().seats, BTreeMap::new());
-        assert!(!pinned(&mut charters, &component, &voting.done()), "something is missing in between");
+        assert!(voting.member_at(&name("a-2"), "10.0.0.3".parse().expect("an address")).is_none());
+        assert_eq!(
+            voting.begin_change(change(MemberChange::Remove)).complete_change().members,
+            BTreeMap::new()
+        );
+        assert!(
+            !pin_member_list(&mut member_lists, &component, &voting.complete_change()),
+            "a skipped serial is rejected"
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Identifiers are types: a node's name cannot be passed where a component's is meant.
+//! Typed identifiers, so that a node name cannot be passed where a component name is expected.
 //!
-//! All names follow the DNS label rule (RFC 1123, section 2.1), so that they can be used as host names, unit names and
-//! labels of every cloud without another spelling.
+//! All names follow the DNS label rule (RFC 1123, section 2.1), so they are valid as host names, unit names
+//! and cloud labels without escaping.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-/// Why a text is not a name.
+/// A string is not a valid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not a valid {what}: {rule}")]
 pub struct NameError {
@@ -99,7 +99,7 @@ name!(
     ClusterName, "cluster name"
 );
 name!(
-    /// The name of a site: a place that nodes are made in.
+    /// The name of a site: a location in which a provider runs machines.
     SiteName, "site name"
 );
 name!(
@@ -122,13 +122,13 @@ impl NodeName {
     }
 }
 
-/// The identity of a cluster: 12 hexadecimal digits, drawn once and pinned in `castrum.lock`.
+/// The identity of a cluster: 12 random hexadecimal digits, generated once and pinned in `castrum.lock`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClusterId(String);
 
 impl ClusterId {
-    /// The id that six random bytes make.
+    /// Builds an ID from six random bytes.
     pub fn from_bytes(bytes: [u8; 6]) -> Self {
         Self(hex(&bytes))
     }
@@ -151,7 +151,8 @@ impl FromStr for ClusterId {
     }
 }
 
-/// A sha256 digest, written as 64 hexadecimal digits (FIPS 180-4). Its clones share the digits: there are very many.
+/// A SHA-256 digest (FIPS 180-4) as 64 hexadecimal digits. Clones share the allocation, because digests are
+/// copied very often.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Digest(Arc<[u8; 64]>);
@@ -176,7 +177,7 @@ impl Digest {
         std::str::from_utf8(&*self.0).expect("hexadecimal digits are ASCII")
     }
 
-    /// The first 12 digits: enough for people and for folder names that also carry a component's name.
+    /// The first 12 digits, for display and for directory names that also contain a component name.
     pub fn short(&self) -> &str {
         &self.as_str()[..12]
     }
@@ -230,15 +231,16 @@ macro_rules! text_type {
 text_type!(ClusterId);
 text_type!(Digest);
 
-/// The place of a resource in its cluster: site, kind and name, as in `here/machine/masters-1`.
+/// Identifies a resource within its cluster by site, kind and name, as in `here/machine/masters-1`.
 ///
-/// It is the value of the `castrum-resource` label, and what names and idempotency keys are derived from.
+/// The path is the value of the `castrum-resource` label. Resource names and idempotency keys are derived
+/// from it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ResourcePath {
     /// The site that the resource is in.
     pub site: SiteName,
-    /// What it is.
+    /// The kind of resource.
     pub kind: ResourceKind,
     /// Its name, unique among its kind in the site.
     pub name: String,
@@ -300,7 +302,7 @@ impl FromStr for ResourcePath {
     }
 }
 
-/// The closed list of things that a provider can make.
+/// The kinds of resources that a provider can create.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ResourceKind {
@@ -314,7 +316,7 @@ pub enum ResourceKind {
     Subnet,
     /// A set of packet filter rules.
     Firewall,
-    /// An SSH public key known to the place.
+    /// An SSH public key registered with the provider.
     Key,
     /// A placement group.
     Placement,
@@ -327,7 +329,7 @@ pub enum ResourceKind {
 }
 
 impl ResourceKind {
-    /// Every kind, in the order in which they are made; removal goes the other way.
+    /// Every kind, in creation order. Deletion uses the reverse order.
     pub const ALL: [Self; 10] = [
         Self::Image,
         Self::Network,
@@ -341,7 +343,7 @@ impl ResourceKind {
         Self::Machine,
     ];
 
-    /// The word for this kind.
+    /// The name used in resource paths and output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Image => "image",
@@ -364,15 +366,15 @@ impl fmt::Display for ResourceKind {
     }
 }
 
-/// What a node is for.
+/// The role of a node in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// Carries the quorum store and the control plane.
+    /// Runs the quorum store and the control plane.
     Master,
-    /// A private agent: runs workloads, reached only from inside.
+    /// A private agent: runs workloads and is reachable only from inside the cluster.
     Agent,
-    /// A public agent: runs the edge, reached from outside.
+    /// A public agent: runs the edge proxy and is reachable from outside.
     PublicAgent,
 }
 
@@ -380,7 +382,7 @@ impl Role {
     /// Every role, masters first.
     pub const ALL: [Self; 3] = [Self::Master, Self::Agent, Self::PublicAgent];
 
-    /// The word for this role.
+    /// The name used in blueprints and output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Master => "master",
@@ -405,7 +407,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// A point in time: milliseconds since 1970-01-01 UTC. Always an argument, never read from a clock here.
+/// A point in time, in milliseconds since the Unix epoch. Callers pass it in; this crate never reads a clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Timestamp(pub u64);
@@ -443,8 +445,8 @@ mod tests {
 
     #[test]
     fn names_follow_the_dns_label_rule() {
-        for good in ["a", "masters-1", "x9", &"a".repeat(40)] {
-            assert!(good.parse::<NodeName>().is_ok(), "{good}");
+        for valid in ["a", "masters-1", "x9", &"a".repeat(40)] {
+            assert!(valid.parse::<NodeName>().is_ok(), "{valid}");
         }
         for bad in ["", "A", "1a", "a-", "-a", "a_b", "a.b", "ä", &"a".repeat(41)] {
             assert!(bad.parse::<NodeName>().is_err(), "{bad}");
@@ -452,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resource_path_reads_back() {
+    fn resource_path_round_trips() {
         let path: ResourcePath = "here/load-balancer/edge".parse().expect("a path");
         assert_eq!(path.to_string(), "here/load-balancer/edge");
         assert!("here/thing/x".parse::<ResourcePath>().is_err());
@@ -460,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_is_that_of_fips_180() {
+    fn digest_matches_the_sha256_test_vector() {
         let empty = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(Digest::of(b"").as_str(), empty);
     }

@@ -30,7 +30,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The word for it.
+    /// The lower-case protocol name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",

@@ -1,10 +1,10 @@
 //! The operating system that nodes run.
 
-/// The release that nodes are made from, where the place makes images or has its own.
+/// The OS release of the images that providers build or look up for nodes.
 pub const RELEASE: &str = "debian-12";
 
-/// What that release is called among package archives.
+/// The Debian suite name of that release.
 pub const SUITE: &str = "bookworm";
 
-/// The version of its C library: what needs a newer one does not run on nodes.
+/// The glibc version of that release. Binaries that need a newer one do not run on nodes.
 pub const LIBC: (u32, u32) = (2, 36);

@@ -1,14 +1,14 @@
-//! Preflight: what a machine must have before anything of the platform is laid down on it.
+//! Preflight: checks that a machine meets the stack's requirements before any component is installed.
 //!
 //! ```text
-//! stack.yaml: demands of each component ──Demands::of(role)──▶ manifest ──▶ the agent measures: Measures
-//!                                                                                     │
-//!        plan: wait, or set the node aside ◀── status: Report ◀── judge(demands, measures): lacks
+//! stack.yaml: requirements ──summed per role──▶ manifest ──▶ the agent takes Measurements
+//!                                                                         │
+//! plan: wait, or fail the node ◀── status: PreflightReport ◀── evaluate_requirements
 //! ```
 //!
-//! What is asked for is data of the stack, what was found is measured by the agent, and what counts as a failure is
-//! decided here. What could not be measured counts as a failure. Each lack says what would mend it. The clock of the machine
-//! that looks at all of them is compared with theirs by the planner.
+//! The stack declares the requirements, the agent measures, and this module decides what is a failure. A
+//! value that could not be measured is a failure. Each failure has a hint. The planner separately compares
+//! the CLI's clock with the nodes' clocks.
 
 mod conflicts;
 mod evaluate;
@@ -23,30 +23,30 @@ use crate::names::{Digest, NodeName, Timestamp};
 use crate::network::Port;
 
 pub use conflicts::{CONFLICTS_SCRIPT, Conflict, Sign};
-pub use evaluate::{CLOCK_WARNING_MS, SET_CLOCK, clock_severity, judge};
-pub use requirements::{ComponentDemands, Demands, KernelDemand, Lookup, Served};
+pub use evaluate::{CLOCK_HINT, CLOCK_WARNING_MS, clock_severity, evaluate_requirements};
+pub use requirements::{ComponentRequirements, KernelRequirement, Lookup, Requirements, ServedPort};
 
-/// What of a machine is looked at. Each word can stand in a blueprint's `preflight.ignore`.
+/// A category of preflight checks. Each name is valid in a blueprint's `preflight.ignore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Subject {
-    /// Processors.
+pub enum PreflightCategory {
+    /// The number of CPUs.
     Cpus,
     /// Memory.
     Memory,
-    /// Free space.
+    /// Free disk space.
     Disk,
-    /// Files that the file systems can still take.
+    /// Free inodes.
     Inodes,
-    /// What the kernel can do.
+    /// Kernel modules, file systems and sysctl values.
     Kernel,
     /// Names and addresses that must resolve.
     Names,
-    /// Ports that somebody else holds.
+    /// Ports that another process already uses.
     Ports,
-    /// Ports of other nodes that must be reached, and own ones that they must reach.
+    /// Connectivity between this node and its peers, in both directions.
     Reach,
-    /// Whether packets of full size pass between nodes.
+    /// Whether full-size packets pass between nodes.
     Mtu,
     /// Whether the clocks of nodes agree.
     Clock,
@@ -54,8 +54,8 @@ pub enum Subject {
     Conflicts,
 }
 
-impl Subject {
-    /// All of them.
+impl PreflightCategory {
+    /// Every category.
     pub const ALL: [Self; 11] = [
         Self::Cpus,
         Self::Memory,
@@ -70,7 +70,7 @@ impl Subject {
         Self::Conflicts,
     ];
 
-    /// The word for it.
+    /// The name used in blueprints and output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Cpus => "cpus",
@@ -88,154 +88,158 @@ impl Subject {
     }
 }
 
-impl std::fmt::Display for Subject {
+impl std::fmt::Display for PreflightCategory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.pad(self.as_str())
     }
 }
 
-/// Something that a node lacks.
+/// A requirement that a node does not meet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lack {
-    /// What it is about.
-    pub subject: Subject,
-    /// How bad it is.
+pub struct PreflightFailure {
+    /// The category of the failed check.
+    pub category: PreflightCategory,
+    /// Whether the failure is an error or a warning.
     pub severity: Severity,
-    /// What was found and what is asked for, in a line.
-    pub said: String,
-    /// What would mend it, in a sentence.
-    pub remedy: String,
-    /// The other node, where it is between two and cannot be told whose it is.
+    /// One line with the measured and the required value.
+    pub message: String,
+    /// One sentence on how to fix the failure.
+    pub hint: String,
+    /// The other node, if the failure is between two nodes and either could be the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<NodeName>,
 }
 
-/// What the machines of a role are asked for, as it stands in their manifests.
+/// The requirements for the machines of a role, as stored in their manifests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preflight {
-    /// The digest of the demands: what a [`Report`] names as measured.
-    pub of: Digest,
-    /// The demands.
-    pub demands: Demands,
+    /// The digest of the requirements, which a [`PreflightReport`] refers to.
+    pub digest: Digest,
+    /// The requirements.
+    pub requirements: Requirements,
 }
 
 impl Preflight {
-    /// The demands with their digest.
-    pub fn new(demands: Demands) -> Self {
+    /// Wraps `requirements` and computes their digest.
+    pub fn new(requirements: Requirements) -> Self {
         // Rewording the name or the hint of a conflict must not change the digest.
-        let signs: Vec<_> = demands.conflicts.iter().map(|conflict| &conflict.signs).collect();
-        let rest = Demands { conflicts: Vec::new(), ..demands.clone() };
-        let of = Digest::of(&serde_json::to_vec(&(rest, signs)).expect("requirements serialize to JSON"));
-        Self { of, demands }
+        let signs: Vec<_> = requirements.conflicts.iter().map(|conflict| &conflict.signs).collect();
+        let rest = Requirements { conflicts: Vec::new(), ..requirements.clone() };
+        let digest = Digest::of(&serde_json::to_vec(&(rest, signs)).expect("requirements serialize to JSON"));
+        Self { digest, requirements }
     }
 }
 
-/// What a node found of itself.
+/// The result of a node's preflight checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
-    /// The [digest](Preflight::of) of the demands that it was measured for.
-    pub of: Digest,
-    /// When, by the node's clock.
+pub struct PreflightReport {
+    /// The digest of the requirements that were checked.
+    pub requirements_digest: Digest,
+    /// When the checks ran, by the node's clock.
     pub at: Timestamp,
-    /// How often it was measured for these demands.
+    /// How many times these requirements have been checked.
     pub attempt: u32,
-    /// What it lacks; nothing if all is well.
-    pub lacks: Vec<Lack>,
-    /// Whether this keeps everything from being laid down: nothing is on the node yet, and some lack is an error.
+    /// The unmet requirements; empty if all checks passed.
+    pub failures: Vec<PreflightFailure>,
+    /// Whether the report blocks the installation: the node has no components yet, and some failure is an
+    /// error.
     #[serde(default)]
-    pub holds: bool,
+    pub blocks_install: bool,
 }
 
-impl Report {
-    /// The lacks that stop something.
-    pub fn errors(&self) -> impl Iterator<Item = &Lack> {
-        self.lacks.iter().filter(|lack| lack.severity == Severity::Error)
+impl PreflightReport {
+    /// The failures that are errors rather than warnings.
+    pub fn errors(&self) -> impl Iterator<Item = &PreflightFailure> {
+        self.failures.iter().filter(|failure| failure.severity == Severity::Error)
     }
 
-    /// The errors that stop something although what is between this node and `excused` others is left to those.
-    pub fn errors_beside<'a>(&'a self, excused: &'a BTreeSet<NodeName>) -> impl Iterator<Item = &'a Lack> {
-        self.errors().filter(|lack| lack.peer.as_ref().is_none_or(|peer| !excused.contains(peer)))
+    /// The errors, except those between this node and one of `failed_peers`.
+    pub fn errors_excluding<'a>(
+        &'a self,
+        failed_peers: &'a BTreeSet<NodeName>,
+    ) -> impl Iterator<Item = &'a PreflightFailure> {
+        self.errors().filter(|failure| failure.peer.as_ref().is_none_or(|peer| !failed_peers.contains(peer)))
     }
 
-    /// The other nodes that some error is about.
+    /// The peers that the errors involve.
     pub fn error_peers(&self) -> impl Iterator<Item = &NodeName> {
-        self.errors().filter_map(|lack| lack.peer.as_ref())
+        self.errors().filter_map(|failure| failure.peer.as_ref())
     }
 
-    /// The first error with how many more there are, in a line.
+    /// One line with the first error and the number of further errors.
     pub fn summary(&self) -> Option<String> {
         let first = self.errors().next()?;
-        let said = format!("{}: {}", first.subject, first.said);
+        let message = format!("{}: {}", first.category, first.message);
         Some(match self.errors().count() - 1 {
-            0 => said,
-            more => format!("{said} (and {more} more)"),
+            0 => message,
+            more => format!("{message} (and {more} more)"),
         })
     }
 }
 
-/// What an agent measured of its machine. What is missing could not be measured.
+/// The agent's measurements of its machine. A missing value could not be measured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Measures {
-    /// Whether nothing of the platform is on the node yet. Disks and ports are of interest only then: later they are taken by
-    /// the components themselves.
-    pub bare: bool,
-    /// Thousandths of processors that may be used.
+pub struct Measurements {
+    /// Whether the node has no components yet. Disks and ports are checked only then, because the components
+    /// use them later.
+    pub is_fresh: bool,
+    /// Usable CPU, in thousandths of a CPU.
     pub millicpus: Option<u64>,
-    /// Memory that may be used, in MiB.
+    /// Usable memory, in MiB.
     pub memory_mib: Option<u64>,
-    /// The file system of each folder.
-    pub disks: BTreeMap<String, DiskSeen>,
-    /// What the kernel has: 1 or 0, or the value of a setting.
-    pub kernel: BTreeMap<KernelDemand, u64>,
-    /// What each lookup gave, or why it gave nothing.
+    /// The file system of each directory.
+    pub disks: BTreeMap<String, DiskMeasurement>,
+    /// For each kernel requirement: 1 if present, 0 if absent, or the sysctl value.
+    pub kernel: BTreeMap<KernelRequirement, u64>,
+    /// The result or error of each name lookup.
     pub names: BTreeMap<Lookup, Result<String, String>>,
-    /// Who holds each port that cannot be listened on, or `None` for one that can.
+    /// For each port, the process that uses it; `None` if the port is free.
     pub ports: BTreeMap<Port, Option<String>>,
     /// The output of [`CONFLICTS_SCRIPT`].
     pub conflicts: Option<String>,
-    /// What is between this node and others that were up.
-    pub peers: BTreeMap<NodeName, PeerSeen>,
+    /// Connectivity to each peer that was up.
+    pub peers: BTreeMap<NodeName, PeerMeasurement>,
 }
 
-/// What is between a node and another one.
+/// Measured connectivity between this node and one peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PeerSeen {
-    /// Why its agent could not be asked, if that is so.
-    pub silent: Option<String>,
-    /// By how many milliseconds its clock is ahead of this node's.
+pub struct PeerMeasurement {
+    /// Why the peer's agent was unreachable; `None` if it responded.
+    pub agent_error: Option<String>,
+    /// How far the peer's clock is ahead of this node's, in milliseconds.
     pub ahead_ms: i64,
-    /// Its ports, as they are seen from this node.
-    pub there: BTreeMap<Port, Reached>,
-    /// This node's ports, as they are seen from there.
-    pub here: BTreeMap<Port, Reached>,
-    /// Whether full-size packets arrive there; `None` if nothing there could tell.
-    pub full_there: Option<bool>,
-    /// Whether full-size packets from there arrive.
-    pub full_here: Option<bool>,
+    /// The results of probing the peer's ports from this node.
+    pub outbound: BTreeMap<Port, Reachability>,
+    /// The results of probing this node's ports from the peer.
+    pub inbound: BTreeMap<Port, Reachability>,
+    /// Whether full-size packets reach the peer; `None` if that could not be tested.
+    pub mtu_outbound: Option<bool>,
+    /// Whether full-size packets from the peer reach this node.
+    pub mtu_inbound: Option<bool>,
 }
 
-/// What became of a try to reach a port.
+/// The result of probing a port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Reached {
-    /// Somebody answered.
+pub enum Reachability {
+    /// A process responded.
     Open,
-    /// The machine answered that nothing listens. It is as good where nothing listens yet.
+    /// The machine responded that nothing listens. This passes, because the component is not installed yet.
     Closed,
-    /// Nothing came back, or a refusal on the way.
+    /// The probe timed out, or was rejected on the way.
     Blocked(String),
 }
 
-/// The file system that a folder is, or will be, on.
+/// The file system that contains, or will contain, a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiskSeen {
-    /// Tells one file system from another.
+pub struct DiskMeasurement {
+    /// The device number, which identifies the file system.
     pub device: u64,
     /// Free space, in MiB.
     pub free_mib: u64,
-    /// How many more files it takes; `None` if it sets no limit.
+    /// Free inodes; `None` if the file system has no inode limit.
     pub free_inodes: Option<u64>,
 }
 
-/// A machine that lacks something is looked at again after this at the latest.
-pub const PREFLIGHT_AGAIN_MS: u64 = 5_000;
+/// The longest delay before failed preflight checks run again, in milliseconds.
+pub const PREFLIGHT_RETRY_MS: u64 = 5_000;

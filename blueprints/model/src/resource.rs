@@ -1,4 +1,4 @@
-//! Resources of a place: what is wanted of them and what was seen of them.
+//! Provider resources: their desired specs and their observed state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,27 +9,28 @@ use serde::{Deserialize, Serialize};
 use crate::names::{Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp};
 use crate::network::Port;
 
-/// What a place can do, as data for the planner.
+/// The features that a provider supports, as input for the planner.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "independent capabilities")]
-pub struct Abilities {
+pub struct Capabilities {
     /// The provider's name.
     pub provider: String,
-    /// The kinds that it makes.
+    /// The resource kinds that the provider creates.
     pub kinds: Vec<ResourceKind>,
-    /// Whether machines read the boot data; if not, the installer brings the agent over SSH.
-    pub boot_data: bool,
-    /// Whether machines can be powered on and off from outside.
+    /// Whether machines read user data. If not, the CLI installs the agent over SSH.
+    pub user_data: bool,
+    /// Whether the provider can power machines on and off.
     pub power: bool,
-    /// For how many milliseconds a look may miss what was made or removed; 0 where each look shows the present.
+    /// How long an observation may miss a creation or deletion, in milliseconds; 0 if the provider's API is
+    /// strongly consistent.
     #[serde(default)]
     pub stale_ms: u64,
-    /// Whether machines start from images of the place's own, which are looked up once and pinned.
+    /// Whether machines boot from the provider's own images, which are looked up once and pinned.
     #[serde(default)]
     pub image_names: bool,
-    /// What cannot be changed of a machine that exists.
+    /// The properties that cannot be changed on an existing machine.
     #[serde(default)]
-    pub fixed: BTreeSet<Property>,
+    pub immutable: BTreeSet<MachineProperty>,
     /// Whether `observe` reports the identity of the site.
     #[serde(default)]
     pub identity: bool,
@@ -70,11 +71,11 @@ pub enum ResourceSpec {
     Machine(Box<MachineSpec>),
 }
 
-/// The name of a resource that another one of the same site needs, with its kind.
-pub type Need<'a> = (ResourceKind, &'a str);
+/// The kind and name of a resource in the same site that another resource depends on.
+pub type ResourceDependency<'a> = (ResourceKind, &'a str);
 
 impl ResourceSpec {
-    /// What kind of resource this is.
+    /// The kind of this resource.
     pub fn kind(&self) -> ResourceKind {
         match self {
             Self::Image(_) => ResourceKind::Image,
@@ -91,12 +92,12 @@ impl ResourceSpec {
     }
 
     /// The resources of the same site that must be ready first, by their names in this spec.
-    pub fn needs(&self) -> Vec<Need<'_>> {
+    pub fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
         match self {
-            Self::Subnet(spec) => spec.needs(),
-            Self::Firewall(spec) => spec.needs(),
-            Self::LoadBalancer(spec) => spec.needs(),
-            Self::Machine(spec) => spec.attached.needs().collect(),
+            Self::Subnet(spec) => spec.dependencies(),
+            Self::Firewall(spec) => spec.dependencies(),
+            Self::LoadBalancer(spec) => spec.dependencies(),
+            Self::Machine(spec) => spec.attached.dependencies().collect(),
             Self::Image(_)
             | Self::Network(_)
             | Self::Address
@@ -106,13 +107,13 @@ impl ResourceSpec {
         }
     }
 
-    /// The digest by which a provider and the planner tell whether a resource is as wanted.
+    /// The digest that providers and the planner compare to detect a changed spec.
     pub fn digest(&self) -> Digest {
-        Digest::of(&serde_json::to_vec(self).expect("a spec is plain data"))
+        Digest::of(&serde_json::to_vec(self).expect("a resource spec serializes to JSON"))
     }
 }
 
-/// A machine image, by what it holds.
+/// A machine image, identified by its contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageSpec {
     /// The operating system release, as in `debian-12`.
@@ -122,7 +123,7 @@ pub struct ImageSpec {
 /// A private network for all nodes of the cluster in this site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
-    /// How many addresses nodes will need, at the least.
+    /// The minimum number of node addresses.
     pub nodes: u32,
     /// The range to use, as in `10.20.0.0/24`; `None`: one derived from the cluster id.
     pub cidr: Option<String>,
@@ -131,87 +132,88 @@ pub struct NetworkSpec {
 /// A subnet of the network, in one zone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubnetSpec {
-    /// The network that it is a part of.
+    /// The network that contains the subnet.
     pub network: String,
     /// The zone.
     pub zone: String,
-    /// How it reaches the world.
-    pub exit: Exit,
-    /// The public address of the gateway in this subnet, through which subnets without addresses of their own go out.
+    /// How the subnet reaches the internet.
+    pub egress: Egress,
+    /// The public address of a NAT gateway in this subnet, which private subnets route through.
     pub gateway: Option<String>,
 }
 
-/// How a subnet reaches the world.
+/// How a subnet reaches the internet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Exit {
-    /// Machines have public addresses, and are reached by them.
+pub enum Egress {
+    /// Machines have public addresses and are reachable at them.
     Direct,
-    /// Machines go out through the gateway of this subnet, and are not reached from outside.
-    Through(String),
+    /// Machines use the NAT gateway of the named subnet and are not reachable from outside.
+    Nat(String),
 }
 
 impl SubnetSpec {
-    fn needs(&self) -> Vec<Need<'_>> {
-        let mut needs = vec![(ResourceKind::Network, self.network.as_str())];
-        needs.extend(self.gateway.iter().map(|address| (ResourceKind::Address, address.as_str())));
-        if let Exit::Through(subnet) = &self.exit {
-            needs.push((ResourceKind::Subnet, subnet));
+    fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
+        let mut dependencies = vec![(ResourceKind::Network, self.network.as_str())];
+        dependencies.extend(self.gateway.iter().map(|address| (ResourceKind::Address, address.as_str())));
+        if let Egress::Nat(subnet) = &self.egress {
+            dependencies.push((ResourceKind::Subnet, subnet));
         }
-        needs
+        dependencies
     }
 }
 
-/// A set of packet filter rules for machines that carry it. What no rule lets in stays out; everything may go out.
+/// A set of packet filter rules. Inbound traffic is denied unless a rule allows it. Outbound traffic is
+/// always allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FirewallSpec {
-    /// The network whose machines carry it.
+    /// The network that the firewall belongs to.
     pub network: String,
-    /// What is let in; sorted, each rule once.
+    /// The inbound rules, sorted and without duplicates.
     pub rules: Vec<FirewallRule>,
 }
 
 impl FirewallSpec {
-    fn needs(&self) -> Vec<Need<'_>> {
+    fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
         let others: BTreeSet<&str> = self.rules.iter().filter_map(|rule| rule.from.firewall()).collect();
         let others = others.into_iter().map(|name| (ResourceKind::Firewall, name));
         others.chain([(ResourceKind::Network, self.network.as_str())]).collect()
     }
 }
 
-/// Lets a port in.
+/// Allows inbound traffic to one port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FirewallRule {
     /// The port.
     pub port: Port,
-    /// From where.
-    pub from: Zone,
+    /// The allowed source.
+    pub from: TrafficSource,
 }
 
-/// Where packets come from.
+/// The source of the traffic that a firewall rule allows.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Zone {
-    /// Machines that carry the very firewall that the rule is in.
-    Own,
-    /// Machines and load balancers that carry the named firewall.
+pub enum TrafficSource {
+    /// Machines attached to the firewall that contains the rule.
+    SameFirewall,
+    /// Machines and load balancers attached to the named firewall.
     Firewall(String),
-    /// Those who run the cluster, and the installer: ranges that the site's settings name.
+    /// Operators and the CLI: the address ranges from the site's settings.
     Admin,
-    /// Everybody.
-    World,
+    /// Any address.
+    Anywhere,
 }
 
-impl Zone {
+impl TrafficSource {
     fn firewall(&self) -> Option<&str> {
         match self {
             Self::Firewall(name) => Some(name),
-            Self::Own | Self::Admin | Self::World => None,
+            Self::SameFirewall | Self::Admin | Self::Anywhere => None,
         }
     }
 }
 
-/// An SSH public key that machines let in beside what their boot data says.
+/// An SSH public key that machines accept in addition to the keys in their user data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySpec {
     /// The public key line.
@@ -221,7 +223,7 @@ pub struct KeySpec {
 /// A block volume that outlives the machine it is attached to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSpec {
-    /// The zone; its machine's.
+    /// The zone, which must be that of the machine.
     pub zone: String,
     /// Size in GiB.
     pub size_gib: u64,
@@ -232,38 +234,39 @@ pub struct VolumeSpec {
 pub struct LoadBalancerSpec {
     /// The network of its machines.
     pub network: String,
-    /// The subnets that it stands in, one a zone.
+    /// The load balancer's subnets, one per zone.
     pub subnets: Vec<String>,
-    /// The firewalls that it carries.
+    /// The attached firewalls.
     pub firewalls: Vec<String>,
-    /// The ports that it hands on, each to the same port of its machines.
+    /// The ports that are forwarded, each to the same port on the machines.
     pub ports: Vec<Port>,
 }
 
 impl LoadBalancerSpec {
-    fn needs(&self) -> Vec<Need<'_>> {
+    fn dependencies(&self) -> Vec<ResourceDependency<'_>> {
         let subnets = self.subnets.iter().map(|name| (ResourceKind::Subnet, name.as_str()));
         let firewalls = self.firewalls.iter().map(|name| (ResourceKind::Firewall, name.as_str()));
         subnets.chain(firewalls).chain([(ResourceKind::Network, self.network.as_str())]).collect()
     }
 }
 
-/// What a machine is attached to, by the names of resources of the same site. Empty where the place has no such kinds.
+/// The names of the resources in the same site that a machine is attached to. Kinds that the provider does
+/// not support stay empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachments {
-    /// The subnet that it is in.
+    /// The machine's subnet.
     pub subnet: Option<String>,
-    /// The firewalls that it carries.
+    /// The attached firewalls.
     pub firewalls: Vec<String>,
-    /// The public address that it keeps.
+    /// The machine's static public address.
     pub address: Option<String>,
-    /// The SSH key that it lets in.
+    /// The SSH key that the machine accepts.
     pub key: Option<String>,
-    /// The placement group that it is in.
+    /// The machine's placement group.
     pub placement: Option<String>,
-    /// The volumes for its further disks, in their order.
+    /// The volumes for the machine's additional disks, in order.
     pub volumes: Vec<String>,
-    /// The load balancers that hand on to it.
+    /// The load balancers that forward to the machine.
     pub balancers: Vec<String>,
 }
 
@@ -272,7 +275,7 @@ impl Attachments {
         *self == Self::default()
     }
 
-    fn needs(&self) -> impl Iterator<Item = Need<'_>> {
+    fn dependencies(&self) -> impl Iterator<Item = ResourceDependency<'_>> {
         let single = [
             (ResourceKind::Subnet, &self.subnet),
             (ResourceKind::Address, &self.address),
@@ -296,60 +299,60 @@ impl Attachments {
 pub struct MachineSpec {
     /// The node that runs on it; also its host name.
     pub node: NodeName,
-    /// What the node is for.
+    /// The node's role.
     pub role: Role,
-    /// What the machine has.
+    /// The machine's CPUs, memory and root disk.
     pub size: Size,
-    /// Its further disks.
+    /// Additional disks.
     pub disks: Vec<Disk>,
-    /// The zone it is in.
+    /// The machine's zone.
     pub zone: Option<String>,
-    /// The image it starts from: the name of an image resource of the same site, or the place's own id of one.
+    /// The boot image: the name of an image resource in the same site, or the provider's image ID.
     pub image: Option<String>,
     /// Ports reachable from outside the cluster.
     pub open_ports: Vec<Port>,
-    /// The machine itself, where it exists already.
+    /// How to reach the machine, if it is an existing host.
     pub existing: Option<ExistingMachine>,
-    /// What it is attached to.
+    /// The resources that the machine is attached to.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
     pub attached: Attachments,
-    /// The provider's [`Abilities::machine_settings`] for this role, so that the digest covers them.
+    /// The provider's [`Capabilities::machine_settings`] for this role, so that the digest covers them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: MachineSettings,
 }
 
-/// One resource as it was seen.
+/// One resource as the provider observed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ResourceSeen {
-    /// Which resource, from its label.
+pub struct ObservedResource {
+    /// The resource's path, read from its label.
     pub path: ResourcePath,
-    /// The place's own identifier for it.
+    /// The provider's ID of the resource.
     pub id: String,
-    /// The digest of the spec that it was made from; `None` if the place does not tell.
+    /// The digest of the spec that the resource was created from; `None` if the provider does not report it.
     pub spec: Option<Digest>,
-    /// Whether it can be used: made in whole and not being removed.
+    /// Whether the resource is fully created and not being deleted.
     pub ready: bool,
-    /// What is wrong or awaited while it is not ready.
+    /// Why the resource is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// What only machines have.
+    /// Machine details, if the resource is a machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub machine: Option<MachineSeen>,
+    pub machine: Option<ObservedMachine>,
 }
 
-/// What was seen of a machine.
+/// The observed state of a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MachineSeen {
+pub struct ObservedMachine {
     /// The address by which other nodes reach it.
     pub address: Option<IpAddr>,
-    /// The address by which the installer reaches it, if it is another one.
+    /// The address at which the CLI reaches the machine, if it differs from `address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_address: Option<IpAddr>,
     /// Its power state.
     pub power: PowerState,
-    /// When it was made.
+    /// When the machine was created.
     pub created_at: Timestamp,
-    /// Tells this machine from an earlier or later one of the same name.
+    /// Distinguishes this machine from earlier and later machines with the same name.
     pub incarnation: String,
 }
 
@@ -361,27 +364,28 @@ pub enum PowerState {
     On,
     /// Not running; its disk is kept.
     Off,
-    /// Frozen in the middle of what it did.
+    /// Suspended; its memory is kept.
     Paused,
-    /// The place does not tell.
+    /// The provider does not report the power state.
     Unknown,
 }
 
-/// Something that could not be looked at. Blind is not absent: it is never planned against.
+/// A site, or one resource kind in it, that could not be observed. The planner never treats unobserved
+/// resources as absent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Blind {
+pub struct UnobservedSite {
     /// The site.
     pub site: SiteName,
     /// The kind that could not be listed; `None`: the whole site.
     pub kind: Option<ResourceKind>,
-    /// Why.
+    /// The error that prevented the observation.
     pub reason: String,
 }
 
-/// What a machine has.
+/// The CPUs, memory and root disk of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Size {
-    /// Processors.
+    /// The number of CPUs.
     pub cpus: u32,
     /// Memory, in MiB.
     pub memory_mib: u64,
@@ -389,12 +393,12 @@ pub struct Size {
     pub disk_gib: u64,
 }
 
-/// A further disk.
+/// An additional disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
     /// Size in GiB.
     pub size_gib: u64,
-    /// Where it is mounted: an absolute path.
+    /// The mount point, as an absolute path.
     pub mount: String,
 }
 
@@ -416,33 +420,34 @@ pub struct ExistingMachine {
 }
 
 impl ExistingMachine {
-    /// Where it is reached, which tells it from all others: several may have one address.
-    pub fn door(&self) -> (String, u16) {
+    /// The SSH host and port. Together they identify the machine, because several machines may share one
+    /// address.
+    pub fn endpoint(&self) -> (String, u16) {
         (self.address.to_ascii_lowercase(), self.port.unwrap_or(22))
     }
 }
 
-/// What may differ between what machines were made as and what they shall be.
+/// A machine property that can differ from the desired spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Property {
-    /// Processors.
+pub enum MachineProperty {
+    /// The number of CPUs.
     Cpus,
     /// Memory.
     Memory,
     /// The size of the root disk.
     Disk,
-    /// Which further disks there are, by where they are mounted.
+    /// The set of additional disks, by mount point.
     Disks,
     /// The zone.
     Zone,
 }
 
-impl Property {
-    /// All of them.
+impl MachineProperty {
+    /// Every property.
     pub const ALL: [Self; 5] = [Self::Cpus, Self::Memory, Self::Disk, Self::Disks, Self::Zone];
 
-    /// The word for it.
+    /// The name used in settings and output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Cpus => "cpus",
@@ -454,16 +459,16 @@ impl Property {
     }
 }
 
-/// Not a property of machines.
+/// A string is not the name of a machine property.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no property of machines")]
-pub struct NoProperty(String);
+#[error("`{0}` is not a machine property")]
+pub struct UnknownProperty(String);
 
-impl FromStr for Property {
-    type Err = NoProperty;
+impl FromStr for MachineProperty {
+    type Err = UnknownProperty;
 
-    fn from_str(text: &str) -> Result<Self, NoProperty> {
+    fn from_str(text: &str) -> Result<Self, UnknownProperty> {
         let named = Self::ALL.into_iter().find(|property| property.as_str() == text);
-        named.ok_or_else(|| NoProperty(text.to_owned()))
+        named.ok_or_else(|| UnknownProperty(text.to_owned()))
     }
 }

@@ -1,4 +1,4 @@
-//! What a node says of itself. It flows to the masters and from there to whoever asks.
+//! Node status. Each node reports its status to the masters, and the CLI reads it from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,84 +7,86 @@ use serde::{Deserialize, Serialize};
 use crate::availability::AvailabilityStatus;
 use crate::manifest::Batch;
 use crate::names::{ClusterId, ComponentName, Digest, NodeName, Timestamp};
-use crate::preflight::Report;
+use crate::preflight::PreflightReport;
 use crate::trust::Validity;
 
-/// The state of one node, in its own words.
+/// The state of one node, as reported by its agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// 1.
+    /// The version of the status format, currently 1.
     pub format_version: u32,
-    /// The cluster that the node believes to be in.
+    /// The cluster that the node is configured for.
     pub cluster: ClusterId,
     /// The node.
     pub node: NodeName,
-    /// The machine that the agent runs on; another one after a replacement.
+    /// Identifies the machine that the agent runs on. Changes when the machine is replaced.
     pub incarnation: String,
     /// The agent's version.
     pub agent_version: String,
-    /// The digest of the agent's program, as it runs.
+    /// The digest of the running agent binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Digest>,
-    /// The agent that the node should have run, and goes on without.
+    /// An agent update that failed; the node continues with its previous agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub given_up: Option<GivenUp>,
-    /// The kernel's boot id: another one after a reboot.
+    pub failed_agent_update: Option<FailedAgentUpdate>,
+    /// The kernel's boot ID, which changes on every reboot.
     pub boot_id: String,
     /// Grows with every status of one agent process; with `started_at` it orders them.
     pub sequence: u64,
     /// When the agent process started, by the node's clock.
     pub started_at: Timestamp,
-    /// When this was said, by the node's clock.
+    /// When the status was created, by the node's clock.
     pub at: Timestamp,
-    /// The generation that the agent holds; 0 before the first.
+    /// The generation of the accepted manifest; 0 before the first one.
     pub generation: u64,
-    /// The content of that generation.
+    /// The content digest of that manifest.
     pub content: Option<Digest>,
-    /// The state of each component that the node holds.
+    /// The state of each component on the node.
     pub components: BTreeMap<ComponentName, ComponentStatus>,
     /// The blobs that the node has verified and serves.
     pub blobs: BTreeSet<Digest>,
-    /// How long the certificates that it shows and trusts hold, by what each is for.
+    /// The validity period of each certificate that the node presents or trusts.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<CertificateUse, Validity>,
-    /// The digest of the credentials of a manifest that its agent was started with; `None`: it has those that it joined with.
+    /// The digest of the credentials that the agent was started with; `None` if they are those that the node
+    /// joined with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
-    /// What its machine lacks of what is asked for; `None` if that was not measured.
+    /// The latest preflight report; `None` if no checks have run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub preflight: Option<Report>,
-    /// The change that the node went back from, until something newer comes: what it runs is what it ran before.
+    pub preflight: Option<PreflightReport>,
+    /// The change that the node rolled back. The node runs its previous configuration until a newer manifest
+    /// arrives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fell_back: Option<FellBack>,
-    /// What it could be recalled to from its last change.
+    pub rolled_back: Option<RolledBack>,
+    /// The state that a batch rollback of the node's last change would restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub way_back: Option<WayBack>,
-    /// How far the node is with its availability, if that is not simply active.
+    pub rollback_target: Option<RollbackTarget>,
+    /// The progress of a cordon, drain or uncordon; `None` if the node is simply active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityStatus>,
-    /// What keeps the node from converging at all, if anything does.
+    /// An error that prevents the whole node from converging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// Since when something does, by the node's clock.
+    /// When `problem` began, by the node's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem_since: Option<Timestamp>,
 }
 
-/// What a certificate on a node is for.
+/// The purpose of a certificate on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CertificateUse {
-    /// What its agent shows to others.
+    /// The certificate that the agent presents.
     Agent,
-    /// What its components show to others.
+    /// The certificate that the node's components present.
     Components,
-    /// The cluster's CA, which vouches for all of them.
+    /// The cluster CA certificate, which signs the others.
     Authority,
 }
 
 impl CertificateUse {
-    /// The word for it.
+    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Agent => "agent",
@@ -94,36 +96,36 @@ impl CertificateUse {
     }
 }
 
-/// The way back from a change that a node got in a batch.
+/// The state that a node can return to if the batch of its last change is rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WayBack {
-    /// That batch.
+pub struct RollbackTarget {
+    /// The batch in which the node received the change.
     pub batch: Batch,
-    /// What the change made otherwise on this node, with the digests of what was applied before.
+    /// The components that the change modified, with their previous digests.
     pub before: BTreeMap<ComponentName, Digest>,
 }
 
-/// A change that a node went back from, since it did not become well with it.
+/// A change that a node rolled back because it did not become healthy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FellBack {
-    /// The generation that brought it.
+pub struct RolledBack {
+    /// The generation that introduced the change.
     pub generation: u64,
-    /// What it made otherwise, with the digests of what would be applied.
+    /// The components that the change modified, with their new digests.
     pub components: BTreeMap<ComponentName, Digest>,
     /// Why the node rolled back.
-    pub why: RollbackReason,
+    pub reason: RollbackReason,
     /// The last journal lines of the failed component's unit, if it crashed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
-    /// When, by the node's clock.
+    /// When the node rolled back, by its own clock.
     pub at: Timestamp,
 }
 
-impl FellBack {
-    /// What must be otherwise before the change is another one: the component that was not well, or all, where it was none of those
-    /// that the change is of.
+impl RolledBack {
+    /// The components that must change before the rollout is retried: the one that failed, or all modified
+    /// components if the failure was elsewhere.
     pub fn at_fault(&self) -> impl Iterator<Item = (&ComponentName, &Digest)> {
-        let failed = self.why.component().filter(|name| self.components.contains_key(*name));
+        let failed = self.reason.component().filter(|name| self.components.contains_key(*name));
         self.components.iter().filter(move |(name, _)| failed.is_none_or(|failed| failed == *name))
     }
 }
@@ -168,14 +170,14 @@ impl std::fmt::Display for RollbackReason {
             Self::Unhealthy { component, phase, note } => match (phase, note) {
                 (Some(phase), Some(note)) => write!(f, "{component} {phase}: {note}"),
                 (Some(phase), None) => write!(f, "{component} {phase}"),
-                (None, _) => write!(f, "{component} was not begun"),
+                (None, _) => write!(f, "{component} was never started"),
             },
             Self::DrainTimeout { seconds, tasks, note } => {
-                write!(f, "it was not drained within {seconds} s: ")?;
+                write!(f, "the node was not drained within {seconds} s: ")?;
                 match tasks {
                     Some(1) => f.write_str("1 task is left"),
                     Some(count) => write!(f, "{count} tasks are left"),
-                    None => f.write_str(note.as_deref().unwrap_or("no master has made it so")),
+                    None => f.write_str(note.as_deref().unwrap_or("no master has started the drain")),
                 }
             }
         }
@@ -185,13 +187,13 @@ impl std::fmt::Display for RollbackReason {
 /// The state of one component on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComponentStatus {
-    /// The [`digest`](crate::manifest::ComponentManifest::digest) of what is applied.
+    /// The [`digest`](crate::manifest::ComponentManifest::digest) of the applied component.
     pub applied: Digest,
-    /// How far it is.
+    /// The component's lifecycle phase.
     pub phase: Phase,
-    /// Since when it is in this phase.
+    /// When the component entered this phase.
     pub since: Timestamp,
-    /// What is awaited or wrong, in a line.
+    /// One line on what the component is waiting for, or why it fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
     /// The last result of each check.
@@ -204,41 +206,42 @@ pub struct ComponentStatus {
     /// The last journal lines of its unit, from a crash until the component is healthy again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
-    /// The restore that was last laid down on it.
+    /// The ID of the last completed restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<String>,
-    /// The change of its members that the node has made last.
+    /// The serial of the last member operation that this node completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seated: Option<u64>,
-    /// By which founding of it the node is a member; 0 by the first, or if it is none.
-    #[serde(default, skip_serializing_if = "crate::manifest::is_first")]
-    pub founding: u64,
+    pub last_member_operation: Option<u64>,
+    /// The epoch of the cluster that the node is a member of; 0 for the first epoch, or if the node is not a
+    /// member.
+    #[serde(default, skip_serializing_if = "crate::manifest::is_first_epoch")]
+    pub epoch: u64,
 }
 
-/// How far a component is on a node.
+/// The lifecycle phase of a component on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
-    /// Its blob is being fetched or unpacked.
+    /// The component's bundle is being fetched or unpacked.
     Fetching,
-    /// Accounts, folders and config are being laid down.
+    /// Accounts, directories and config are being created.
     Preparing,
-    /// It waits for another component of the same node.
+    /// The component waits for another component on the same node.
     Waiting,
-    /// Its unit is being started.
+    /// The component's unit is starting.
     Starting,
-    /// It is becoming part of the cluster.
+    /// The component is joining its cluster.
     Joining,
-    /// It runs, and some check is not ok yet.
+    /// The component is running, and some check has not passed yet.
     Settling,
-    /// It runs and every check is ok.
+    /// The component is running, and every check passes.
     Healthy,
-    /// It ran and some check is not ok any more, or its unit failed.
+    /// The component's unit failed, or a check that passed before now fails.
     Failing,
 }
 
 impl Phase {
-    /// The word for this phase.
+    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Fetching => "fetching",
@@ -264,33 +267,33 @@ impl std::fmt::Display for Phase {
 pub struct CheckResult {
     /// The verdict. Unknown counts as failure.
     pub verdict: Verdict,
-    /// Since when it is this verdict.
+    /// When the verdict last changed.
     pub since: Timestamp,
-    /// When it was last run.
+    /// When the check last ran.
     pub at: Timestamp,
-    /// What was seen, in a line.
-    pub seen: String,
-    /// Whether it was seen that this node leads the others.
+    /// One line of output from the check.
+    pub output: String,
+    /// Whether the check found this node to be the leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub leads: bool,
+    pub is_leader: bool,
 }
 
-/// What a check found; only `Ok` opens a gate.
+/// The outcome of a check. Only `Ok` counts as passing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// It holds.
+    /// The check passed.
     Ok,
-    /// It holds, with something to look at.
+    /// The check found a problem that needs attention.
     Warning,
-    /// It does not hold.
+    /// The check failed.
     Critical,
-    /// It could not be told: not run, not ended in time, not understood.
+    /// The check did not run, timed out, or returned a result that could not be parsed.
     Unknown,
 }
 
 impl Verdict {
-    /// The word for this verdict.
+    /// The name used in output and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -307,12 +310,13 @@ impl std::fmt::Display for Verdict {
     }
 }
 
-/// An agent that was tried on a node, and is not tried again until the manifest has named another one.
+/// An agent update that failed on a node. The node does not retry it until a manifest has named a different
+/// agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GivenUp {
-    /// Its program.
+pub struct FailedAgentUpdate {
+    /// The digest of the agent binary that failed.
     pub agent: Digest,
-    /// Why, in a line.
+    /// One line on why the update failed.
     pub reason: String,
 }
 

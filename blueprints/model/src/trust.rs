@@ -1,8 +1,9 @@
-//! How a new node and the installer come to trust each other, as computations on bytes.
+//! The cryptography that establishes trust between a new node and the CLI.
 //!
-//! Boot data carries a one-time [`JoinToken`]. It is never sent back: the node proves that it has it, once for its SSH
-//! host keys ([`verify_host_key`]), and once for its own key pair ([`JoinStatement`]). Every code starts with a label of
-//! its own, and every field is written with its length before it, so that no two statements share their bytes.
+//! User data contains a one-time [`JoinToken`], which is never sent back. The node proves possession of the
+//! token twice: for its SSH host keys ([`verify_host_key`]) and for its own key pair ([`JoinStatement`]).
+//! Every MAC starts with its own label, and every field is length-prefixed, so two different statements never
+//! have the same encoding.
 
 mod validity;
 
@@ -15,29 +16,29 @@ use sha2::{Digest as _, Sha256};
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::names::{ClusterId, NodeName, Role, hex};
-pub use validity::{Expiry, Validity, WARNED_DAYS};
+pub use validity::{EXPIRY_WARNING_DAYS, Expiry, Validity};
 
 /// The script that a node runs at boot to publish the proofs of its SSH host keys, for `python3 - TOKEN [PROOF [KEYS]]`.
 pub const HOST_KEY_PROOF_SCRIPT: &str = include_str!("trust/host_keys.py");
 
-/// Where [`HOST_KEY_PROOF_SCRIPT`] writes the proofs, for everybody to read.
+/// The world-readable file to which [`HOST_KEY_PROOF_SCRIPT`] writes the proofs.
 pub const HOST_KEY_PROOF_FILE: &str = "/run/castrum/hostkeys.proof";
 
-/// The DNS name in every certificate of the installer.
-pub const INSTALLER_DNS: &str = "installer.castrum.internal";
+/// The DNS name in every client certificate of the CLI.
+pub const CLI_DNS: &str = "installer.castrum.internal";
 
-/// No node has more kinds of host keys than this.
+/// The maximum number of SSH host keys per node.
 const MAX_HOST_KEYS: usize = 16;
 
-/// Three kinds of keys make 0.3 KB; anything near this is not ours.
+/// The size limit of a proof file in bytes. A real file with three key types has about 300.
 const MAX_PROOF_TEXT: usize = 64 * 1024;
 
-/// The DNS name in a node's certificate that only this node has.
+/// The DNS name that identifies one node in its certificate.
 pub fn node_dns(node: &NodeName) -> String {
     format!("{node}.node.castrum.internal")
 }
 
-/// The DNS name in a node's certificate that all nodes of this role have.
+/// The DNS name in the certificates of all nodes of a role.
 pub fn role_dns(role: Role) -> String {
     format!("{role}.role.castrum.internal")
 }
@@ -48,41 +49,43 @@ pub fn admin_issuer(cluster: &ClusterId) -> String {
     format!("castrum {cluster} admin CA")
 }
 
-/// Why something that should prove trust does not.
+/// Why a token, proof or host key is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
-    /// Text that should be a fixed number of bytes in hexadecimal.
-    #[error("not a {what}: {digits} hexadecimal digits are needed")]
+    /// The text is not a hexadecimal string of the expected length.
+    #[error("not a {what}: expected {digits} hexadecimal digits")]
     NotHex {
-        /// What the text should have been.
+        /// The kind of value that was expected.
         what: &'static str,
-        /// How many digits that takes.
+        /// The expected number of digits.
         digits: usize,
     },
     /// A line that is not `TYPE BASE64 [COMMENT]`.
-    #[error("not an SSH public key: write TYPE and BASE64, with a space between")]
+    #[error("not an SSH public key: expected `TYPE BASE64`")]
     NotAHostKey,
-    /// More host keys than a machine has.
+    /// The request lists too many host keys.
     #[error("more than {MAX_HOST_KEYS} SSH host keys")]
     TooManyHostKeys,
     /// The statement was not made with this token.
-    #[error("the proof does not belong to this join token and this statement")]
+    #[error("the proof does not match the join token and the join request")]
     WrongProof,
-    /// The machine proved no key of this type (yet).
+    /// The machine has not published a proof for this key type, or not yet.
     #[error("no proof for a host key of type `{kind}`")]
     HostKeyNotProven {
-        /// The type of the key that was seen.
+        /// The type of the key that the server presented.
         kind: String,
     },
-    /// The machine that we talk to is not the one that got the token.
-    #[error("the SSH host key of type `{kind}` is not the one that was proven: somebody may be in between")]
+    /// The SSH server is not the machine that received the token.
+    #[error(
+        "the SSH host key of type `{kind}` does not match the machine's proof: possible man-in-the-middle attack"
+    )]
     HostKeyMismatch {
-        /// The type of the key that was seen.
+        /// The type of the key that the server presented.
         kind: String,
     },
 }
 
-/// Bytes of a fixed length that travel as hexadecimal.
+/// Defines a fixed-length byte string that is serialized as hexadecimal.
 macro_rules! hex_bytes {
     ($(#[$doc:meta])* $type:ident, $length:literal, $what:literal) => {
         $(#[$doc])*
@@ -137,11 +140,11 @@ macro_rules! hex_bytes {
 }
 
 hex_bytes!(
-    /// What shows that a [`JoinStatement`] was made by a holder of the token. Not a secret.
+    /// An HMAC that proves that a holder of the token created a [`JoinStatement`]. Not a secret.
     JoinProof, 32, "join proof"
 );
 hex_bytes!(
-    /// Random bytes that make each statement another one.
+    /// Random bytes that make each statement unique.
     Nonce, 32, "nonce"
 );
 hex_bytes!(
@@ -153,41 +156,41 @@ hex_bytes!(
     VerifyingKey, 32, "verifying key"
 );
 
-/// What a token is bound to.
+/// The cluster, node, incarnation and expiry that a join token is bound to.
 #[derive(Debug, Clone, Copy)]
-pub struct JoinTerms<'a> {
+pub struct JoinClaims<'a> {
     /// The cluster to join.
     pub cluster: &'a ClusterId,
-    /// The only node that may join with it.
+    /// The only node that may join with the token.
     pub node: &'a NodeName,
-    /// Which machine of that name: the number grows when a node is replaced.
+    /// The node's incarnation, which grows when its machine is replaced.
     pub incarnation: u64,
-    /// The unix second from which on nobody may join with it.
+    /// When the token expires, in Unix seconds.
     pub expires: u64,
 }
 
-/// The one secret in boot data. It cannot be printed, and is written only where [`JoinToken::expose`] or
-/// [`exposed_token`] says so.
+/// The only secret in user data. It cannot be printed, and is written out only through [`JoinToken::expose`]
+/// or [`exposed_token`].
 #[derive(Clone)]
 pub struct JoinToken([u8; 32]);
 
 impl JoinToken {
-    /// The token for these terms; the same terms always give the same token.
-    pub fn derive(join_key: &[u8; 32], terms: &JoinTerms<'_>) -> Self {
-        let mut code = Code::new(join_key, "castrum-join-v1");
-        code.field(terms.cluster.as_str().as_bytes());
-        code.field(terms.node.as_str().as_bytes());
-        code.field(&terms.incarnation.to_be_bytes());
-        code.field(&terms.expires.to_be_bytes());
-        Self(code.0.finalize().into_bytes().into())
+    /// Derives the token for `claims`. The result is deterministic.
+    pub fn derive(join_key: &[u8; 32], claims: &JoinClaims<'_>) -> Self {
+        let mut mac = LabeledMac::new(join_key, "castrum-join-v1");
+        mac.field(claims.cluster.as_str().as_bytes());
+        mac.field(claims.node.as_str().as_bytes());
+        mac.field(&claims.incarnation.to_be_bytes());
+        mac.field(&claims.expires.to_be_bytes());
+        Self(mac.0.finalize().into_bytes().into())
     }
 
-    /// The token from the text that [`JoinToken::expose`] gave; white space around it is ignored.
+    /// Parses the output of [`JoinToken::expose`]. Surrounding whitespace is ignored.
     pub fn parse(text: &str) -> Result<Self, TrustError> {
         unhex(text.trim()).map(Self).ok_or(TrustError::NotHex { what: "join token", digits: 64 })
     }
 
-    /// The secret itself, in hexadecimal: for boot data, and for nothing else.
+    /// The secret in hexadecimal. Use it only for user data.
     pub fn expose(&self) -> Zeroizing<String> {
         Zeroizing::new(hex(&self.0))
     }
@@ -205,7 +208,7 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// For a field that is meant to carry the secret: `#[serde(with = "crate::trust::exposed_token")]`.
+/// Serializes the secret in fields that opt in with `#[serde(with = "crate::trust::exposed_token")]`.
 pub mod exposed_token {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
     use zeroize::Zeroizing;
@@ -217,75 +220,76 @@ pub mod exposed_token {
         to.serialize_str(&token.expose())
     }
 
-    /// Reads the secret; the error does not repeat it.
+    /// Reads the secret. Errors do not include the input.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<JoinToken, D::Error> {
         JoinToken::parse(&Zeroizing::new(String::deserialize(from)?)).map_err(D::Error::custom)
     }
 }
 
-/// What a node says when it asks to join. It holds nothing secret.
+/// The contents of a node's join request. Contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinStatement {
-    /// Who asks.
+    /// The node that wants to join.
     pub node: NodeName,
-    /// Which machine of that name, as boot data said.
+    /// The node's incarnation, from its user data.
     pub incarnation: u64,
     /// The certificate signing request (PKCS #10, DER), in hexadecimal.
     #[serde(with = "hex_text")]
     pub csr: Vec<u8>,
     /// The machine's SSH host keys, each as [`host_key`] writes it.
     pub host_keys: BTreeSet<String>,
-    /// Drawn anew for every statement.
+    /// A fresh random value for every statement.
     pub nonce: Nonce,
 }
 
 impl JoinStatement {
-    /// Proves this statement with `token`.
+    /// Authenticates the statement with `token`.
     pub fn prove(self, token: &JoinToken) -> JoinRequest {
-        let proof = JoinProof(self.code(token).0.finalize().into_bytes().into());
+        let proof = JoinProof(self.mac(token).0.finalize().into_bytes().into());
         JoinRequest { statement: self, proof }
     }
 
-    fn code(&self, token: &JoinToken) -> Code {
-        let mut code = Code::new(&token.0, "castrum-proof-v1");
-        code.field(self.node.as_str().as_bytes());
-        code.field(&self.incarnation.to_be_bytes());
-        code.field(&Sha256::digest(&self.csr));
-        code.field(&(self.host_keys.len() as u64).to_be_bytes());
+    fn mac(&self, token: &JoinToken) -> LabeledMac {
+        let mut mac = LabeledMac::new(&token.0, "castrum-proof-v1");
+        mac.field(self.node.as_str().as_bytes());
+        mac.field(&self.incarnation.to_be_bytes());
+        mac.field(&Sha256::digest(&self.csr));
+        mac.field(&(self.host_keys.len() as u64).to_be_bytes());
         for key in &self.host_keys {
-            code.field(key.as_bytes());
+            mac.field(key.as_bytes());
         }
-        code.field(&self.nonce.0);
-        code
+        mac.field(&self.nonce.0);
+        mac
     }
 }
 
-/// A statement with its proof: what a node sends.
+/// The request that a node sends to join: a statement and its proof.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// What is said.
+    /// The node's identity and public keys.
     pub statement: JoinStatement,
-    /// What shows that a holder of the token said it.
+    /// Proves that a holder of the token created the statement.
     pub proof: JoinProof,
 }
 
 impl JoinRequest {
-    /// Whether a holder of `token` said this, compared in constant time.
+    /// Checks, in constant time, that a holder of `token` created this request.
     pub fn verify(&self, token: &JoinToken) -> Result<(), TrustError> {
         if self.statement.host_keys.len() > MAX_HOST_KEYS {
             return Err(TrustError::TooManyHostKeys);
         }
-        // They end up in known-hosts files, where a line break or a comment would say something else.
+        // The keys are written to `known_hosts` files, where a line break or a comment could inject other
+        // entries.
         for key in &self.statement.host_keys {
             if host_key(key)? != *key {
                 return Err(TrustError::NotAHostKey);
             }
         }
-        self.statement.code(token).0.verify_slice(&self.proof.0).map_err(|_| TrustError::WrongProof)
+        self.statement.mac(token).0.verify_slice(&self.proof.0).map_err(|_| TrustError::WrongProof)
     }
 }
 
-/// `TYPE BASE64` of a public key line, without comment: the one spelling that proofs are about.
+/// Normalizes a public key line to `TYPE BASE64`, the form that proofs cover.
 pub fn host_key(line: &str) -> Result<String, TrustError> {
     let mut words = line.split_whitespace();
     let (Some(kind), Some(key)) = (words.next(), words.next()) else { return Err(TrustError::NotAHostKey) };
@@ -294,38 +298,40 @@ pub fn host_key(line: &str) -> Result<String, TrustError> {
     if kind_ok && key_ok { Ok(format!("{kind} {key}")) } else { Err(TrustError::NotAHostKey) }
 }
 
-/// The proof in hexadecimal that the holder of `token` gives for one host key line.
+/// Computes the proof for one host key line, in hexadecimal.
 pub fn host_key_proof(token: &JoinToken, line: &str) -> Result<String, TrustError> {
-    Ok(hex(&host_key_code(token, &host_key(line)?).finalize().into_bytes()))
+    Ok(hex(&host_key_mac(token, &host_key(line)?).finalize().into_bytes()))
 }
 
-/// Whether the host key seen in an SSH handshake is one that the holder of `token` proved.
+/// Checks that the holder of `token` has proven the host key that an SSH server presented.
 ///
-/// `proofs` is the text of [`HOST_KEY_PROOF_FILE`] as read through that very connection: somebody in between can change
-/// it, but cannot make it fit their own key without the token.
-pub fn verify_host_key(token: &JoinToken, seen: &str, proofs: &str) -> Result<(), TrustError> {
-    let key = host_key(seen)?;
+/// `proofs` is the content of [`HOST_KEY_PROOF_FILE`], read over the same connection. A man in the middle can
+/// change it, but cannot forge a proof for another key without the token.
+pub fn verify_host_key(token: &JoinToken, presented: &str, proofs: &str) -> Result<(), TrustError> {
+    let key = host_key(presented)?;
     let kind = key.split(' ').next().unwrap_or_default().to_owned();
     let lines = if proofs.len() > MAX_PROOF_TEXT { "" } else { proofs };
     let mut claimed = false;
     for (line_kind, proof) in lines.lines().take(MAX_HOST_KEYS).filter_map(|line| line.split_once(' ')) {
         let Some(proof) = unhex::<32>(proof.trim()).filter(|_| line_kind == kind) else { continue };
         claimed = true;
-        if host_key_code(token, &key).verify_slice(&proof).is_ok() {
+        if host_key_mac(token, &key).verify_slice(&proof).is_ok() {
             return Ok(());
         }
     }
     Err(if claimed { TrustError::HostKeyMismatch { kind } } else { TrustError::HostKeyNotProven { kind } })
 }
 
-fn host_key_code(token: &JoinToken, key: &str) -> Hmac<Sha256> {
-    // Without lengths, so that a script can do it in a line; neither part can hold a space.
-    let mut code = Code::new(&token.0, "castrum-hostkey-v1").0;
-    code.update(key.as_bytes());
-    code
+fn host_key_mac(token: &JoinToken, key: &str) -> Hmac<Sha256> {
+    // No length prefixes, so that a script can compute this in one line. Neither the type nor the key can
+    // contain a space.
+    let mut mac = LabeledMac::new(&token.0, "castrum-hostkey-v1").0;
+    mac.update(key.as_bytes());
+    mac
 }
 
-/// The bytes that the cluster's signing key signs for `bytes`: a signature for one kind never fits another.
+/// Builds the input for the cluster's signing key. It includes `kind`, so a signature for one kind is never
+/// valid for another.
 pub fn signing_input(kind: &str, bytes: &[u8]) -> Vec<u8> {
     let mut input = Vec::with_capacity(bytes.len() + kind.len() + 32);
     input.extend_from_slice(b"castrum-sign-v1\0");
@@ -336,15 +342,15 @@ pub fn signing_input(kind: &str, bytes: &[u8]) -> Vec<u8> {
     input
 }
 
-/// An HMAC-SHA256 (RFC 2104) over a label and fields with their lengths.
-struct Code(Hmac<Sha256>);
+/// An HMAC-SHA256 (RFC 2104) over a label and length-prefixed fields.
+struct LabeledMac(Hmac<Sha256>);
 
-impl Code {
+impl LabeledMac {
     fn new(key: &[u8; 32], label: &str) -> Self {
-        let mut code = Hmac::new_from_slice(key).expect("HMAC takes a key of any length");
-        code.update(label.as_bytes());
-        code.update(b"\0");
-        Self(code)
+        let mut mac = Hmac::new_from_slice(key).expect("HMAC takes a key of any length");
+        mac.update(label.as_bytes());
+        mac.update(b"\0");
+        Self(mac)
     }
 
     fn field(&mut self, bytes: &[u8]) {

@@ -1,24 +1,24 @@
-//! The words between agents, and between the installer and masters: HTTP/1.1 and JSON over mutual TLS.
+//! The agent API, used between agents and by the CLI: HTTP/1.1 and JSON over mutual TLS.
 //!
-//! | call | who | answer |
+//! | request | caller | response |
 //! |---|---|---|
-//! | `POST /v1/join` [`JoinRequest`] | a node without a certificate yet | [`JoinAnswer`], held back up to 25 s until the installer decided |
-//! | `GET /v1/blob/<digest>` | any node; without a certificate only the agent's own blob | the bytes |
-//! | `GET /v1/holders/<digest>` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: some nodes that said they have the blob |
-//! | `GET /v1/manifest/<node>?after=<generation>&wait=<seconds>` | that node, and the installer | [`SignedManifest`](crate::manifest::SignedManifest), held back up to 25 s; 204 if none is newer |
+//! | `POST /v1/join` [`JoinRequest`] | a node without a certificate | [`JoinResponse`]; waits up to 25 s for the CLI's decision |
+//! | `GET /v1/blob/<digest>` | any node; without a certificate, only for the agent binary | the bytes |
+//! | `GET /v1/holders/<digest>` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: some nodes that reported having the blob |
+//! | `GET /v1/manifest/<node>?after=<generation>&wait=<seconds>` | that node, or the CLI | [`SignedManifest`](crate::manifest::SignedManifest); waits up to 25 s; 204 if none is newer |
 //! | `PUT /v1/status` [`NodeStatus`] | that node | 204 |
-//! | `GET /v1/fact/<component>/<name>` | nodes of the fact's roles | the value as JSON |
-//! | `GET /v1/nodes` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: the nodes that this master has heard within the last seconds |
-//! | `POST /v1/probe` [`Probe`] | any node | [`Probed`]: which ports the other may try, and what was seen of its own; 503 before there is a manifest |
-//! | `PUT /v1/availability/<component>/<node>` [`Availability`](crate::availability::Availability) | that node | 204 once it is set; 503 if it cannot be now |
-//! | `GET /v1/watch?after=<cursor>` | installer | [`WatchAnswer`], held back up to 25 s until something is newer; at once for 0 |
-//! | `PUT /v1/manifests` `Vec<SignedManifest>` | installer | [`PublishAnswer`] |
-//! | `PUT /v1/joins` `Vec<JoinDecision>` | installer | 204 |
-//! | `GET /v1/self` | installer | this node's own [`NodeStatus`] |
-//! | `GET /v1/host-keys` | installer | this machine's SSH host keys, a set of `TYPE BASE64` |
+//! | `GET /v1/output/<component>/<name>` | nodes with one of the output's roles | the output as JSON |
+//! | `GET /v1/nodes` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: the nodes with a recent heartbeat on this master |
+//! | `POST /v1/probe` [`ProbeRequest`] | any node | [`ProbeResponse`]; 503 before the first manifest |
+//! | `PUT /v1/availability/<component>/<node>` [`Availability`](crate::availability::Availability) | that node | 204 once set; 503 if it cannot be set now |
+//! | `GET /v1/watch?after=<cursor>` | the CLI | [`WatchResponse`]; waits up to 25 s for a change, except for cursor 0 |
+//! | `PUT /v1/manifests` `Vec<SignedManifest>` | the CLI | [`PublishResponse`] |
+//! | `PUT /v1/joins` `Vec<JoinDecision>` | the CLI | 204 |
+//! | `GET /v1/self` | the CLI | this node's own [`NodeStatus`] |
+//! | `GET /v1/host-keys` | the CLI | this machine's SSH host keys, a set of `TYPE BASE64` |
 //!
-//! Who is who is told by the names in the certificate: `installer.castrum.internal`, `<node>.node.castrum.internal`,
-//! `<role>.role.castrum.internal`.
+//! Callers are identified by the DNS names in their certificates: `installer.castrum.internal`,
+//! `<node>.node.castrum.internal` and `<role>.role.castrum.internal`.
 
 use std::collections::BTreeMap;
 
@@ -26,32 +26,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::{Digest, NodeName, Timestamp};
 use crate::network::Port;
-use crate::preflight::{Reached, Served};
+use crate::preflight::{Reachability, ServedPort};
 use crate::status::NodeStatus;
 pub use crate::trust::JoinRequest;
 
-/// How long a held-back answer may take, in seconds.
-pub const HOLD_SECONDS: u64 = 25;
+/// The longest time that a long-poll request waits, in seconds.
+pub const LONG_POLL_SECONDS: u64 = 25;
 
-/// What became of a [`JoinRequest`].
+/// The response to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "decision", rename_all = "kebab-case")]
-pub enum JoinAnswer {
-    /// Nobody has decided yet; ask again.
+pub enum JoinResponse {
+    /// The CLI has not decided yet. The node should retry.
     Pending,
-    /// Here is the certificate.
-    Admitted {
+    /// The node may join.
+    Approved {
         /// The node's certificate in PEM.
         certificate: String,
     },
-    /// It is not admitted.
+    /// The node may not join.
     Refused {
-        /// Why.
+        /// Why the request was refused.
         reason: String,
     },
 }
 
-/// The installer's decision about one join request.
+/// The CLI's decision on one join request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinDecision {
@@ -60,73 +60,74 @@ pub struct JoinDecision {
     /// The digest of the CSR's DER bytes, so that the decision is for this request only.
     pub csr: Digest,
     /// The decision.
-    pub answer: JoinAnswer,
+    pub response: JoinResponse,
 }
 
-/// What changed since a cursor, as one master knows it.
+/// The changes on one master since a cursor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WatchAnswer {
+pub struct WatchResponse {
     /// Pass this as `after` the next time.
     pub cursor: u64,
     /// The newest status of each node that changed.
-    pub statuses: Vec<HeardStatus>,
+    pub statuses: Vec<ReceivedStatus>,
     /// Join requests that wait for a decision.
     pub joins: Vec<JoinRequest>,
-    /// The newest manifest held for each node: generation and content.
-    pub published: BTreeMap<NodeName, Published>,
+    /// The version of the newest manifest that the master stores for each node.
+    pub published: BTreeMap<NodeName, ManifestVersion>,
 }
 
-/// A status and how old it is.
+/// A node's latest status and its age.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeardStatus {
-    /// How long ago the master received the node's last word, in milliseconds.
+pub struct ReceivedStatus {
+    /// Milliseconds since the master received the node's last heartbeat.
     pub age_ms: u64,
-    /// What the node said.
+    /// The status that the node reported.
     pub status: NodeStatus,
 }
 
-/// The manifest that a master holds for a node.
+/// Identifies one version of a node's manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Published {
-    /// Its generation.
+pub struct ManifestVersion {
+    /// The manifest's generation.
     pub generation: u64,
-    /// Its content.
+    /// The manifest's content digest.
     pub content: Digest,
 }
 
-/// What a master did with manifests put to it.
+/// A master's response to published manifests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PublishAnswer {
+pub struct PublishResponse {
     /// Manifests that were refused, with the reason.
     pub refused: BTreeMap<NodeName, String>,
 }
 
-/// A node asks another to try its ports, and to open its own for a moment.
+/// Asks a peer to probe the caller's ports, and to open its own ports briefly so that the caller can probe
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Probe {
-    /// What the asker's components will listen on, and its agent listens on for the moment.
-    pub serves: Vec<Served>,
-    /// The size of packets that must pass, in bytes; 0: any will do.
+pub struct ProbeRequest {
+    /// The ports that the caller's components will use. The caller's agent listens on them during the probe.
+    pub ports: Vec<ServedPort>,
+    /// The packet size in bytes that must pass; 0 for no requirement.
     pub mtu: u32,
 }
 
-/// The answer to a [`Probe`].
+/// The response to a [`ProbeRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Probed {
-    /// What time it is there, as the question came in.
+pub struct ProbeResponse {
+    /// The responder's time when the request arrived.
     pub at: Timestamp,
-    /// The ports there that the asker must reach, and whether the agent there listens on each for the moment: if not, its
-    /// component has it, or will have it at once.
-    pub serves: Vec<(Port, bool)>,
-    /// What became of trying those of the asker's that must be reached from there.
-    pub seen: Vec<(Port, Reached)>,
-    /// Whether packets of full size from there to the asker arrived; `None` if nothing could tell.
-    pub full: Option<bool>,
+    /// The responder's ports that the caller must reach. The flag is `true` if the responder's agent is
+    /// listening on the port for the probe, and `false` if the component uses it or is about to.
+    pub ports: Vec<(Port, bool)>,
+    /// The results of probing the caller's ports from the responder.
+    pub results: Vec<(Port, Reachability)>,
+    /// Whether full-size packets from the responder reached the caller; `None` if that could not be tested.
+    pub mtu_ok: Option<bool>,
 }
 
-/// The error body of every answer that is not 2xx.
+/// The body of every response that is not 2xx.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireError {
-    /// What failed, in one line.
+    /// The error message, in one line.
     pub error: String,
 }

@@ -1,7 +1,7 @@
-//! Backups, as far as they can be computed: what is known of one, which master it is taken on, and which are too many.
+//! The pure part of backups: their metadata, the choice of master to take them on, and retention.
 //!
-//! A backup is one sealed file outside the nodes. What is known of it stands at its beginning, in the clear and under the
-//! same seal: nothing of it is secret, and nothing of it can be changed without the seal saying so.
+//! A backup is one encrypted file stored outside the nodes. Its metadata is a plaintext header. The header
+//! contains no secrets and is authenticated together with the data.
 
 mod members;
 
@@ -20,68 +20,73 @@ use crate::desired::Desired;
 use crate::lock::{LockedComponent, Pins};
 use crate::observed::Observed;
 
-pub use members::{all_are_lost, given_up, lost_members};
+pub use members::{abandoned_restores, all_masters_lost, lost_members};
 
-/// What a component says of a copy of its data, as a revision and a hash.
-pub type Content = BTreeMap<String, Value>;
+/// Values that a component reports about a snapshot of its data, such as a revision and a hash.
+pub type SnapshotSummary = BTreeMap<String, Value>;
 
-/// What is known of one backup.
+/// The metadata of one backup.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
-    /// Its name, as `etcd-20261126T233012Z`.
+    /// The backup's name, such as `etcd-20261126T233012Z`.
     pub name: String,
     /// The cluster.
     pub cluster: ClusterId,
-    /// The cluster's name, for people.
+    /// The cluster's human-readable name.
     pub cluster_name: ClusterName,
-    /// The component whose data it is.
+    /// The component that was backed up.
     pub component: ComponentName,
     /// The version of the component's engine, as the lock file pins it.
     pub version: String,
-    /// The master that it was taken on.
+    /// The master that took the snapshot.
     pub node: NodeName,
-    /// The masters that the data was shared by.
+    /// The masters that were members of the component at the time.
     pub members: Vec<NodeName>,
-    /// When it was taken, by the clock of who took it.
+    /// When the backup was taken, by the CLI's clock.
     pub taken_at: Timestamp,
-    /// How many bytes the data has.
+    /// The size of the data in bytes.
     pub size: u64,
     /// The digest of the data.
     pub sha256: Digest,
-    /// What the component said of the data.
-    pub content: Content,
-    /// Whether it was brought to life beside the cluster, and looked at, before it was called a backup.
+    /// The values that the component reported about the snapshot.
+    pub content: SnapshotSummary,
+    /// Whether the snapshot passed a test restore outside the cluster.
     pub verified: bool,
 }
 
 impl Backup {
-    /// What differs between what was said when it was taken and what was `found` in it, in words; `None` if nothing does.
-    pub fn differs(&self, found: &Content) -> Option<String> {
-        let shown = |value: Option<&Value>| value.map_or_else(|| "nothing".to_owned(), Value::to_string);
-        let other = |(key, said): &(&String, &Value)| found.get(*key) != Some(*said);
-        let (key, said) = self.content.iter().find(other)?;
-        Some(format!("its {key} is {}, and was {}", shown(found.get(key)), shown(Some(said))))
+    /// Describes the first value in `found` that differs from the one recorded at backup time. Returns `None`
+    /// if all match.
+    pub fn describe_mismatch(&self, found: &SnapshotSummary) -> Option<String> {
+        let shown = |value: Option<&Value>| value.map_or_else(|| "missing".to_owned(), Value::to_string);
+        let other = |(key, recorded): &(&String, &Value)| found.get(*key) != Some(*recorded);
+        let (key, recorded) = self.content.iter().find(other)?;
+        Some(format!(
+            "its {key} is {}, but was {} when the backup was taken",
+            shown(found.get(key)),
+            shown(Some(recorded))
+        ))
     }
 }
 
 /// The components whose data is backed up, in order of name.
-pub fn backed_up(desired: &Desired) -> impl Iterator<Item = &ComponentName> {
+pub fn components_with_backups(desired: &Desired) -> impl Iterator<Item = &ComponentName> {
     let renderer = &desired.renderer;
     renderer.names().filter(|name| renderer.backup(name).is_some())
 }
 
 /// The masters on which `component` is healthy, in order of name.
-pub fn sources<'a>(
+pub fn healthy_masters<'a>(
     desired: &'a Desired,
     observed: &'a Observed,
     component: &ComponentName,
 ) -> impl Iterator<Item = &'a NodeName> + use<'a> {
     let component = component.clone();
     let healthy = move |name: &NodeName| {
-        let heard = observed.nodes.get(name).and_then(|seen| seen.heard.as_ref());
-        let held = heard.and_then(|heard| heard.status.components.get(&component));
-        held.is_some_and(|held| held.phase == Phase::Healthy)
+        let heartbeat = observed.nodes.get(name).and_then(|observation| observation.heartbeat.as_ref());
+        let current = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(&component));
+        current.is_some_and(|current| current.phase == Phase::Healthy)
     };
     masters(desired).filter(move |name| healthy(name))
 }
@@ -91,7 +96,8 @@ pub fn masters(desired: &Desired) -> impl Iterator<Item = &NodeName> {
     desired.nodes.iter().filter(|(_, node)| node.role == Role::Master).map(|(name, _)| name)
 }
 
-/// A script of `component` as `node` runs it; `None` if it has none, or the node's address is not known.
+/// Renders a script of `component` for `node`. Returns `None` if there is no such script or the node's
+/// address is unknown.
 pub fn script(
     desired: &Desired,
     observed: &Observed,
@@ -110,8 +116,8 @@ pub fn script(
     desired.renderer.script(component, kind, own, &cluster)
 }
 
-/// The version of a component's engine: that of the package which tells the form of its data, whichever component brings it,
-/// or else the stack's.
+/// The pinned version of the package that determines the component's data format, in whichever component it
+/// is installed. Falls back to the stack's version.
 pub fn engine_version(desired: &Desired, pins: &Pins, component: &ComponentName) -> String {
     let engine = desired.renderer.backup(component).and_then(|scripts| scripts.engine.as_deref());
     let own = pins.components.get(component).into_iter();
@@ -121,7 +127,8 @@ pub fn engine_version(desired: &Desired, pins: &Pins, component: &ComponentName)
     package.map(|package| package.version.clone()).or_else(stack).unwrap_or_default()
 }
 
-/// The same as `node` runs it: while an upgrade is under way, or was gone back from, that may be the one before.
+/// The engine version that `node` runs. During an upgrade or after a rollback, this may be the previous
+/// version.
 pub fn running_version(
     desired: &Desired,
     observed: &Observed,
@@ -133,27 +140,28 @@ pub fn running_version(
     let mut before = pins.clone();
     before.components.extend(pins.previous_components.clone());
     let former = engine_version(desired, &before, component);
-    let seen = observed.nodes.get(node);
+    let observation = observed.nodes.get(node);
     let (status, manifest) = (
-        seen.and_then(|seen| seen.heard.as_ref()).map(|heard| &heard.status),
-        seen.and_then(|seen| seen.manifest.as_ref()),
+        observation.and_then(|observation| observation.heartbeat.as_ref()).map(|heartbeat| &heartbeat.status),
+        observation.and_then(|observation| observation.manifest.as_ref()),
     );
     let Some((status, manifest)) = status.zip(manifest).filter(|_| former != pinned) else { return pinned };
     let engine = desired.renderer.backup(component).and_then(|scripts| scripts.engine.as_deref());
-    let brings = |(_, locked): &(&ComponentName, &LockedComponent)| {
+    let installs_engine = |(_, locked): &(&ComponentName, &LockedComponent)| {
         locked.packages.iter().any(|package| Some(package.name.as_str()) == engine)
     };
-    // What was upgraded is there when the node holds what it was given with the pinned bundle.
-    let is_there = |(name, _): (&ComponentName, &LockedComponent)| {
-        let given = manifest.components.iter().find(|given| given.name == *name);
-        let held = status.components.get(name).map(|held| &held.applied);
+    // The upgrade is complete once the node has applied a manifest with the pinned bundle.
+    let is_upgraded = |(name, _): (&ComponentName, &LockedComponent)| {
+        let published = manifest.components.iter().find(|published| published.name == *name);
+        let current = status.components.get(name).map(|current| &current.applied);
         let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
-        given.is_none_or(|given| held == Some(&given.digest) && given.bundle.as_ref() == bundle)
+        published
+            .is_none_or(|published| current == Some(&published.digest) && published.bundle.as_ref() == bundle)
     };
-    if pins.previous_components.iter().filter(brings).all(is_there) { pinned } else { former }
+    if pins.previous_components.iter().filter(installs_engine).all(is_upgraded) { pinned } else { former }
 }
 
-/// The backups of a cluster that are too many, where the newest `keep` of each component are kept.
+/// The backups of `cluster` to delete so that only the newest `keep` of each component remain.
 pub fn surplus<'a>(
     backups: impl IntoIterator<Item = &'a Backup>,
     cluster: &ClusterId,
@@ -171,77 +179,80 @@ pub fn surplus<'a>(
     surplus
 }
 
-/// Whether `text` may be the name of a backup: it is part of file names.
+/// Whether `text` is a valid backup name. Backup names are used in file names.
 pub fn is_backup_name(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
     text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 100 && text.chars().all(plain)
 }
 
-/// Why a backup is not restored.
+/// Why a backup cannot be restored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreRefusal {
-    /// It is another cluster's.
-    #[error("the backup is of the cluster {found}, and this one is {wanted}")]
+    /// The backup belongs to another cluster.
+    #[error("the backup belongs to cluster {found}, but this is cluster {expected}")]
     OtherCluster {
-        /// Whose it is.
+        /// The cluster that the backup belongs to.
         found: ClusterId,
-        /// The cluster.
-        wanted: ClusterId,
+        /// The cluster to restore.
+        expected: ClusterId,
     },
-    /// The stack does not say how its data is laid down.
-    #[error("the stack does not say how the data of {component} is restored")]
-    Unknown {
+    /// The stack defines no restore script for the component.
+    #[error("the stack does not define how to restore {component}")]
+    Unsupported {
         /// The component.
         component: ComponentName,
     },
-    /// What wrote it is newer than what would read it.
-    #[error("the backup was written by {component} {backup}, and the cluster runs {runs}")]
+    /// The backup was written by a newer version than the cluster runs.
+    #[error(
+        "the backup was written by {component} {backup}, but the cluster runs the older version {running}"
+    )]
     Newer {
         /// The component.
         component: ComponentName,
-        /// The version that wrote it.
+        /// The version that wrote the backup.
         backup: String,
-        /// The version that would read it.
-        runs: String,
+        /// The version that the cluster runs.
+        running: String,
     },
-    /// Something else would stay without a majority.
-    #[error("{there} of {all} masters that {component} runs on have a machine, which is no majority")]
-    TooFew {
-        /// What is not restored.
+    /// A component would be left without a quorum.
+    #[error(
+        "only {remaining} of the {total} masters that run {component} have a machine, which is not a majority"
+    )]
+    NoQuorum {
+        /// The component that lacks a quorum.
         component: ComponentName,
         /// How many members have a machine.
-        there: usize,
+        remaining: usize,
         /// How many members there are.
-        all: usize,
+        total: usize,
     },
-    /// A master is missing, and could not be let in again.
+    /// A master is missing, and no member list is recorded through which a replacement could be added.
     #[error(
-        "the master {node} has no machine, and it is not written down who the members are that could let another one in"
+        "master {node} has no machine, and a replacement cannot be added because the cluster state records \
+         no member list"
     )]
-    Unwritten {
+    NoMemberList {
         /// The master.
         node: NodeName,
     },
-    /// A member is not declared any more, and would not be told of the restore.
-    #[error(
-        "{node} is a member of {component} still, and the blueprint does not declare it as a master any more"
-    )]
-    Leaving {
-        /// What is to be restored.
+    /// A member is no longer declared, so it would not take part in the restore.
+    #[error("{node} is still a member of {component}, but the blueprint no longer declares it as a master")]
+    UndeclaredMember {
+        /// The component to restore.
         component: ComponentName,
         /// The member.
         node: NodeName,
     },
-    /// Not everything can be seen.
-    #[error("`{site}` cannot be seen, and masters may be there")]
-    Blind {
-        /// Where.
+    /// A site could not be observed.
+    #[error("site `{site}` could not be observed and may contain masters")]
+    UnobservedSite {
+        /// The site.
         site: SiteName,
     },
 }
 
-/// Whether `backup` may be restored. `from` names another cluster whose backups are welcome.
-pub fn may_restore(
+/// Checks whether `backup` may be restored. `from` names another cluster whose backups are also accepted.
+pub fn check_restorable(
     backup: &Backup,
     desired: &Desired,
     pins: &Pins,
@@ -250,19 +261,20 @@ pub fn may_restore(
     let component = backup.component.clone();
     if backup.cluster != pins.cluster_id && from != Some(&backup.cluster) {
         let (found, wanted) = (backup.cluster.clone(), pins.cluster_id.clone());
-        return Err(RestoreRefusal::OtherCluster { found, wanted });
+        return Err(RestoreRefusal::OtherCluster { found, expected: wanted });
     }
     if desired.renderer.backup(&component).is_none() {
-        return Err(RestoreRefusal::Unknown { component });
+        return Err(RestoreRefusal::Unsupported { component });
     }
     let runs = engine_version(desired, pins, &component);
     if is_newer(&backup.version, &runs) {
-        return Err(RestoreRefusal::Newer { component, backup: backup.version.clone(), runs });
+        return Err(RestoreRefusal::Newer { component, backup: backup.version.clone(), running: runs });
     }
     Ok(())
 }
 
-/// Whether one version of an engine is later than another, by its own numbers: how often it was packaged does not count.
+/// Whether engine version `one` is newer than `other`. Only the upstream version counts, not the Debian epoch
+/// or revision.
 pub fn is_newer(one: &str, other: &str) -> bool {
     let numbers = |text: &str| -> Vec<u64> {
         let own = text.split_once(':').map_or(text, |(_, own)| own);
@@ -288,13 +300,16 @@ mod tests {
             taken_at: Timestamp(at),
             size: 3,
             sha256: Digest::of(b"abc"),
-            content: Content::from([("revision".to_owned(), 7.into()), ("hash".to_owned(), 1.into())]),
+            content: SnapshotSummary::from([
+                ("revision".to_owned(), 7.into()),
+                ("hash".to_owned(), 1.into()),
+            ]),
             verified: true,
         }
     }
 
     #[test]
-    fn the_newest_of_each_component_of_the_cluster_are_kept() {
+    fn retention_keeps_the_newest_backups_of_each_component() {
         let mut all = vec![backup("a", "etcd", 1), backup("c", "etcd", 3), backup("b", "etcd", 2)];
         all.push(backup("d", "other", 1));
         let others = Backup { cluster: "ba9876543210".parse().expect("an id"), ..backup("e", "etcd", 0) };
@@ -307,20 +322,26 @@ mod tests {
     }
 
     #[test]
-    fn all_that_was_said_must_be_found() {
+    fn every_recorded_snapshot_value_must_match() {
         let taken = backup("a", "etcd", 1);
         let found = |revision: u64| {
             let entries = [("revision", revision), ("hash", 1), ("more", 9)];
-            Content::from(entries.map(|(key, value)| (key.to_owned(), value.into())))
+            SnapshotSummary::from(entries.map(|(key, value)| (key.to_owned(), value.into())))
         };
-        assert_eq!(taken.differs(&found(7)), None);
-        assert_eq!(taken.differs(&found(8)).as_deref(), Some("its revision is 8, and was 7"));
-        let lacking = Content::from([("revision".to_owned(), 7.into())]);
-        assert_eq!(taken.differs(&lacking).as_deref(), Some("its hash is nothing, and was 1"));
+        assert_eq!(taken.describe_mismatch(&found(7)), None);
+        assert_eq!(
+            taken.describe_mismatch(&found(8)).as_deref(),
+            Some("its revision is 8, but was 7 when the backup was taken")
+        );
+        let lacking = SnapshotSummary::from([("revision".to_owned(), 7.into())]);
+        assert_eq!(
+            taken.describe_mismatch(&lacking).as_deref(),
+            Some("its hash is missing, but was 1 when the backup was taken")
+        );
     }
 
     #[test]
-    fn versions_compare_by_the_engines_own_numbers() {
+    fn version_comparison_ignores_debian_epoch_and_revision() {
         for (one, other, newer) in [
             ("3.5.16-4", "3.4.23-4+b4", true),
             ("3.4.23-4+b4", "3.4.23-9", false),
@@ -333,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_no_path() {
+    fn backup_names_cannot_be_paths() {
         assert!(is_backup_name("etcd-20261126T233012Z"));
         for wrong in ["", "..", "a/b", "-a", "a b", "a.b"] {
             assert!(!is_backup_name(wrong), "{wrong}");

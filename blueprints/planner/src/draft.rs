@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::{NodeName, ResourcePath, Timestamp};
-use castrum_model::planted;
 
 use crate::desired::Desired;
 use crate::observed::{Observed, StepFailure};
 use crate::plan::{
-    Action, Area, Blocked, Debt, FailureReason, Gate, Plan, Step, StepId, StepReason, Subject, WaitReason,
-    Withheld,
+    Action, Blocked, Condition, DeferredChange, FailureArea, FailureReason, Plan, PlanFailure, Step, StepId,
+    StepReason, Subject, WaitReason,
 };
 
 pub(crate) struct Draft<'a> {
@@ -17,10 +16,10 @@ pub(crate) struct Draft<'a> {
     pub(crate) observed: &'a Observed,
     pub(crate) now: Timestamp,
     plan: Plan,
-    set_aside: BTreeSet<NodeName>,
+    failed_nodes: BTreeSet<NodeName>,
 }
 
-/// What a wait is about.
+/// A wait to add to the plan.
 pub(crate) struct Wait {
     pub(crate) subject: Subject,
     pub(crate) waits_for: WaitReason,
@@ -30,65 +29,68 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    pub(crate) fn into_blocked(self, by_debt: bool) -> Blocked {
+    pub(crate) fn into_blocked(self, stalled: bool) -> Blocked {
         let Self { subject, waits_for, last_seen, since, node } = self;
-        Blocked { subject, gate: waits_for.gate(), waits_for, since, last_seen, node, by_debt }
+        Blocked { subject, condition: waits_for.condition(), waits_for, since, last_seen, node, stalled }
     }
 }
 
 impl<'a> Draft<'a> {
     pub(crate) fn new(desired: &'a Desired, observed: &'a Observed, now: Timestamp) -> Self {
-        Self { desired, observed, now, plan: Plan::default(), set_aside: BTreeSet::new() }
+        Self { desired, observed, now, plan: Plan::default(), failed_nodes: BTreeSet::new() }
     }
 
     pub(crate) fn finish(self) -> Plan {
         self.plan
     }
 
-    /// Where nothing is done, nothing opens what only steps do: who waits for one another waits in vain.
-    pub(crate) fn end_vain_waits(&mut self) {
-        let opens = |blocked: &Blocked| !blocked.by_debt && !blocked.gate.is_of_steps();
-        let still = self.plan.steps.is_empty() && self.observed.giving.is_empty();
-        if still && !self.plan.blocked.iter().any(opens) && !planted!(VainAwaited) {
-            self.plan.blocked.iter_mut().for_each(|blocked| blocked.by_debt = true);
-            self.name_the_end();
+    /// Marks all waits as stalled if the plan is deadlocked: no step runs, and every remaining wait needs a
+    /// step to end it.
+    pub(crate) fn detect_deadlock(&mut self) {
+        let can_end_by_itself = |blocked: &Blocked| !blocked.stalled && !blocked.condition.needs_step();
+        let idle = self.plan.steps.is_empty() && self.observed.publishing.is_empty();
+        if idle && !self.plan.blocked.iter().any(can_end_by_itself) {
+            self.plan.blocked.iter_mut().for_each(|blocked| blocked.stalled = true);
+            self.report_root_causes();
         }
     }
 
-    /// Where all else only follows from a wait that nothing ends, that wait is what is owed.
-    fn name_the_end(&mut self) {
-        let Plan { blocked, debt, .. } = &mut self.plan;
-        if debt.is_empty() {
-            let root = |blocked: &&Blocked| !blocked.gate.is_of_steps() && blocked.gate != Gate::Somebody;
-            debt.extend(blocked.iter().filter(root).map(|blocked| Debt {
+    /// If the plan has no failure yet, reports the root causes of the stalled waits as failures.
+    fn report_root_causes(&mut self) {
+        let Plan { blocked, failures, .. } = &mut self.plan;
+        if failures.is_empty() {
+            let root = |blocked: &&Blocked| {
+                !blocked.condition.needs_step() && blocked.condition != Condition::OperatorAction
+            };
+            failures.extend(blocked.iter().filter(root).map(|blocked| PlanFailure {
                 subject: blocked.subject.clone(),
                 reason: FailureReason::Blocked {
                     waits_for: blocked.waits_for.clone(),
                     last_seen: blocked.last_seen.clone(),
                 },
                 since: blocked.since,
-                area: Area::Platform,
+                area: FailureArea::Platform,
             }));
         }
     }
 
-    /// Whether the step failed in a way, or for so long, that it is not tried again in this run.
-    pub(crate) fn has_given_up(&self, id: &StepId) -> bool {
+    /// Whether the step failed permanently or exceeded its retry timeout, so that this run does not retry it.
+    pub(crate) fn has_failed_permanently(&self, id: &StepId) -> bool {
         self.observed.failures.get(id).is_some_and(|failure| !self.may_retry(failure))
     }
 
     fn may_retry(&self, failure: &StepFailure) -> bool {
-        let patience = u64::from(self.desired.limits.boot_seconds) * 1000;
-        let patient = self.now.since(failure.first) < patience.max(1) || planted!(RetriedForEver);
-        failure.retry_at.is_some() && patient
+        let timeout_ms = u64::from(self.desired.limits.boot_seconds) * 1000;
+        let within_timeout = self.now.since(failure.first) < timeout_ms.max(1);
+        failure.retry_at.is_some() && within_timeout
     }
 
-    /// Adds a step, unless it failed: then it waits for its next try, or is set aside for good.
+    /// Adds a step. If the step has failed before, it waits for its retry or is recorded as a failure.
     pub(crate) fn step(&mut self, action: Action, reason: StepReason) {
         let step = Step::new(action, reason);
         let Some(failure) = self.observed.failures.get(&step.id) else { return self.plan.steps.push(step) };
         match failure.retry_at.filter(|_| self.may_retry(failure)) {
-            None => self.give_up(step.id, &step.action, failure),
+            None => self.record_step_failure(step.id, &step.action, failure),
             Some(at) if at <= self.now => self.plan.steps.push(step),
             Some(at) => self.wait_for_retry(step.id, &step.action, failure, at),
         }
@@ -98,25 +100,24 @@ impl<'a> Draft<'a> {
         self.wake(at);
         self.wait(Wait {
             subject: id.into(),
-            waits_for: WaitReason::NextTry { at },
+            waits_for: WaitReason::Retry { at },
             last_seen: failure.message.clone(),
             since: failure.first,
             node: action.node(),
         });
     }
 
-    fn give_up(&mut self, id: StepId, action: &Action, failure: &StepFailure) {
+    fn record_step_failure(&mut self, id: StepId, action: &Action, failure: &StepFailure) {
         let reason = FailureReason::StepFailed {
             step: id.clone(),
             message: failure.message.clone(),
             attempts: failure.attempts,
         };
         match action.node() {
-            Some(_) if planted!(DebtForgotten) => {}
-            Some(node) => self.set_aside(&node, reason, failure.first, action.area()),
-            None => self.debt(id.clone().into(), reason, failure.first, action.area()),
+            Some(node) => self.fail_node(&node, reason, failure.first, action.area()),
+            None => self.add_failure(id.clone().into(), reason, failure.first, action.area()),
         }
-        self.blocked_by_debt(Wait {
+        self.stall(Wait {
             subject: id.into(),
             waits_for: WaitReason::Operator,
             last_seen: failure.message.clone(),
@@ -125,64 +126,63 @@ impl<'a> Draft<'a> {
         });
     }
 
-    /// Records a wait that something else will end.
+    /// Records a wait. The wait is stalled if its node is marked as failed.
     pub(crate) fn wait(&mut self, wait: Wait) {
-        let by_debt = wait.node.as_ref().is_some_and(|node| self.set_aside.contains(node));
-        self.plan.blocked.push(wait.into_blocked(by_debt));
+        let stalled = wait.node.as_ref().is_some_and(|node| self.failed_nodes.contains(node));
+        self.plan.blocked.push(wait.into_blocked(stalled));
     }
 
-    /// Records a wait that something may end in this run, or nothing will.
-    pub(crate) fn wait_in_hope(&mut self, wait: Wait, hope: bool) {
-        if hope { self.wait(wait) } else { self.blocked_by_debt(wait) }
+    /// Records a wait, which is stalled unless `can_progress` is set.
+    pub(crate) fn wait_or_stall(&mut self, wait: Wait, can_progress: bool) {
+        if can_progress { self.wait(wait) } else { self.stall(wait) }
     }
 
-    /// The nodes that something is done for, or that wait for what may come in this run.
-    pub(crate) fn moving(&self) -> BTreeSet<NodeName> {
-        let done = self.plan.steps.iter().filter_map(|step| step.action.node());
-        let hopeful = self.plan.blocked.iter().filter(|blocked| !blocked.by_debt);
-        done.chain(hopeful.filter_map(|blocked| blocked.node.clone())).collect()
+    /// The nodes that have a step, or a wait that can end in this run.
+    pub(crate) fn progressing_nodes(&self) -> BTreeSet<NodeName> {
+        let with_steps = self.plan.steps.iter().filter_map(|step| step.action.node());
+        let waiting = self.plan.blocked.iter().filter(|blocked| !blocked.stalled);
+        with_steps.chain(waiting.filter_map(|blocked| blocked.node.clone())).collect()
     }
 
-    /// Takes in that a resource stays in this run: whatever waits for its end waits in vain.
-    pub(crate) fn stays(&mut self, path: &ResourcePath) {
-        let waits =
-            |blocked: &&mut Blocked| matches!(&blocked.gate, Gate::Resource { path: of } if of == path);
-        self.plan.blocked.iter_mut().filter(waits).for_each(|blocked| blocked.by_debt = true);
+    /// Stalls all waits for a resource that will not be deleted in this run.
+    pub(crate) fn stall_waits_for_resource(&mut self, path: &ResourcePath) {
+        let waits = |blocked: &&mut Blocked| matches!(&blocked.condition, Condition::Resource { path: awaited } if awaited == path);
+        self.plan.blocked.iter_mut().filter(waits).for_each(|blocked| blocked.stalled = true);
     }
 
-    /// Takes in that members do not change in this run: whoever waits to be admitted waits in vain.
-    pub(crate) fn nobody_joins(&mut self) {
-        let waits = |blocked: &&mut Blocked| matches!(blocked.gate, Gate::Members { .. });
-        self.plan.blocked.iter_mut().filter(waits).for_each(|blocked| blocked.by_debt = true);
+    /// Stalls all waits for a membership change, because none can happen in this run.
+    pub(crate) fn stall_membership_waits(&mut self) {
+        let waits = |blocked: &&mut Blocked| matches!(blocked.condition, Condition::Members { .. });
+        self.plan.blocked.iter_mut().filter(waits).for_each(|blocked| blocked.stalled = true);
     }
 
-    /// Whether there is anything to do, or a wait that something may end in this run.
-    pub(crate) fn goes_on(&self) -> bool {
-        !self.plan.steps.is_empty() || self.plan.blocked.iter().any(|blocked| !blocked.by_debt)
+    /// Whether the plan has a step, or a wait that can end in this run.
+    pub(crate) fn can_progress(&self) -> bool {
+        !self.plan.steps.is_empty() || self.plan.blocked.iter().any(|blocked| !blocked.stalled)
     }
 
-    /// Records a wait that nothing will end in this run.
-    pub(crate) fn blocked_by_debt(&mut self, wait: Wait) {
+    /// Records a wait that cannot end in this run.
+    pub(crate) fn stall(&mut self, wait: Wait) {
         self.plan.blocked.push(wait.into_blocked(true));
     }
 
     /// Records that the subject of `wait` has failed, and that the wait will not end in this run.
-    pub(crate) fn fail(&mut self, wait: Wait, reason: FailureReason, area: Area) {
-        self.debt(wait.subject.clone(), reason, wait.since, area);
-        self.blocked_by_debt(wait);
+    pub(crate) fn fail(&mut self, wait: Wait, reason: FailureReason, area: FailureArea) {
+        self.add_failure(wait.subject.clone(), reason, wait.since, area);
+        self.stall(wait);
     }
 
-    /// Records a change of a node whose turn nothing in this run can bring.
-    pub(crate) fn withhold(&mut self, withheld: Withheld) {
-        self.plan.withheld.push(withheld);
+    /// Records a node's change as deferred, because its turn cannot come in this run.
+    pub(crate) fn defer(&mut self, deferred: DeferredChange) {
+        self.plan.deferred.push(deferred);
     }
 
-    /// Asks to look again at `at`.
+    /// Schedules the next planning round for `at` at the latest.
     pub(crate) fn wake(&mut self, at: Timestamp) {
-        self.plan.wake_at = Some(self.plan.wake_at.map_or(at, |held| held.min(at)));
+        self.plan.wake_at = Some(self.plan.wake_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Whether `seconds` have passed since `since`; if not, asks to look again when they have.
+    /// Whether `seconds` have passed since `since`. If not, schedules a planning round for the deadline.
     pub(crate) fn overdue(&mut self, since: Timestamp, seconds: u32) -> bool {
         let deadline = since.plus(u64::from(seconds) * 1000);
         if deadline <= self.now {
@@ -192,30 +192,42 @@ impl<'a> Draft<'a> {
         false
     }
 
-    pub(crate) fn set_aside(&mut self, node: &NodeName, reason: FailureReason, since: Timestamp, area: Area) {
-        if self.set_aside.insert(node.clone()) {
-            self.debt(Subject::Node { node: node.clone() }, reason, since, area);
+    pub(crate) fn fail_node(
+        &mut self,
+        node: &NodeName,
+        reason: FailureReason,
+        since: Timestamp,
+        area: FailureArea,
+    ) {
+        if self.failed_nodes.insert(node.clone()) {
+            self.add_failure(Subject::Node { node: node.clone() }, reason, since, area);
         }
     }
 
-    pub(crate) fn debt(&mut self, subject: Subject, reason: FailureReason, since: Timestamp, area: Area) {
-        self.plan.debt.push(Debt { subject, reason, since, area });
-    }
-
-    /// Records a debt, unless there is one about the same subject.
-    pub(crate) fn debt_once(
+    pub(crate) fn add_failure(
         &mut self,
         subject: Subject,
         reason: FailureReason,
         since: Timestamp,
-        area: Area,
+        area: FailureArea,
     ) {
-        if !self.plan.debt.iter().any(|debt| debt.subject == subject) {
-            self.debt(subject, reason, since, area);
+        self.plan.failures.push(PlanFailure { subject, reason, since, area });
+    }
+
+    /// Records a failure, unless the subject already has one.
+    pub(crate) fn add_failure_once(
+        &mut self,
+        subject: Subject,
+        reason: FailureReason,
+        since: Timestamp,
+        area: FailureArea,
+    ) {
+        if !self.plan.failures.iter().any(|failure| failure.subject == subject) {
+            self.add_failure(subject, reason, since, area);
         }
     }
 
-    pub(crate) fn is_set_aside(&self, node: &NodeName) -> bool {
-        self.set_aside.contains(node)
+    pub(crate) fn is_node_failed(&self, node: &NodeName) -> bool {
+        self.failed_nodes.contains(node)
     }
 }

@@ -1,68 +1,68 @@
-//! What happens in a run, in words. The engine speaks only these; screen, JSON and journal are listeners.
+//! The events of a run. The engine emits them, and the terminal, the JSON output and the journal listen.
 //!
-//! The journal is these events, one JSON document a line. [`What::RunFinished`] is always the last of a run; a run
-//! whose journal has none was killed.
+//! The journal stores one event per line as JSON. [`EventKind::RunFinished`] is always the last event of a
+//! run, so a run without one was killed.
 
 use castrum_model::names::{ClusterId, ComponentName, NodeName, Timestamp};
 use castrum_model::status::Phase;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{Blocked, Debt, Progress, StepId, StepReason, with_text};
+use crate::plan::{Blocked, PlanFailure, Progress, StepId, StepReason, with_text};
 
-/// The version of the events' form.
+/// The version of the event format.
 pub const EVENT_FORMAT: u32 = 1;
 
-/// Something that happened.
+/// One event of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
     /// [`EVENT_FORMAT`].
     pub format_version: u32,
-    /// When.
+    /// When the event occurred.
     pub at: Timestamp,
-    /// The run that it belongs to.
+    /// The id of the run.
     pub run: String,
-    /// What.
+    /// The kind of event and its data.
     #[serde(flatten)]
-    pub what: What,
+    pub kind: EventKind,
 }
 
-/// The kinds of things that happen.
+/// The kinds of events.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
-pub enum What {
+pub enum EventKind {
     /// A run has begun.
     RunStarted {
         /// The command.
-        verb: String,
+        command: String,
         /// The cluster.
         cluster: ClusterId,
     },
-    /// The world was looked at.
-    Looked {
+    /// The infrastructure and the nodes were observed.
+    Refreshed {
         /// How many resources exist.
         resources: usize,
-        /// How many nodes are heard.
-        heard: usize,
-        /// How many things could not be looked at.
-        blind: usize,
+        /// How many nodes are reachable.
+        reachable: usize,
+        /// How many observations failed.
+        unobserved: usize,
     },
-    /// A step has begun. Written before its effect.
+    /// A step has started. The event is written before the step takes effect.
     StepStarted {
         /// The step.
         #[serde(serialize_with = "with_text")]
         id: StepId,
-        /// Why it is done.
+        /// Why the step runs.
         #[serde(serialize_with = "with_text")]
         reason: StepReason,
     },
-    /// A long step has come further.
+    /// A long step has made progress.
     StepProgress {
         /// The step.
         #[serde(serialize_with = "with_text")]
         id: StepId,
         /// Bytes done.
         done: u64,
-        /// Bytes in all.
+        /// Total bytes.
         total: u64,
     },
     /// A step has succeeded.
@@ -70,7 +70,7 @@ pub enum What {
         /// The step.
         #[serde(serialize_with = "with_text")]
         id: StepId,
-        /// What it did.
+        /// A description of the result.
         outcome: String,
     },
     /// A step has failed.
@@ -80,64 +80,64 @@ pub enum What {
         id: StepId,
         /// The error.
         message: String,
-        /// What would help.
+        /// How to fix the error.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         hint: Option<String>,
-        /// When it is tried again; never if empty.
+        /// When the step is retried, or `None` if it is not.
         retry_at: Option<Timestamp>,
     },
-    /// A node proved its token and has its certificate.
-    NodeAdmitted {
+    /// A node presented a valid join token and received its certificate.
+    NodeJoined {
         /// The node.
         node: NodeName,
     },
-    /// A node was not admitted.
+    /// A node's join request was rejected.
     NodeRefused {
         /// The node.
         node: NodeName,
-        /// Why.
+        /// Why the request was rejected.
         reason: String,
     },
-    /// A node's agent was heard for the first time in this run.
-    NodeHeard {
+    /// A node's agent sent its first heartbeat in this run.
+    NodeReachable {
         /// The node.
         node: NodeName,
     },
-    /// A component of a node is in another phase.
+    /// A component changed its phase on a node.
     ComponentPhase {
         /// The node.
         node: NodeName,
         /// The component.
         component: ComponentName,
-        /// Its phase.
+        /// The new phase.
         phase: Phase,
-        /// What is awaited or wrong.
+        /// Why the component is waiting or unhealthy.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         note: Option<String>,
     },
-    /// A sign of life during long waits: what waits for what.
+    /// A periodic report of all current waits.
     Waiting {
-        /// Everything that waits.
+        /// The current waits.
         blocked: Vec<Blocked>,
     },
-    /// Something was set aside.
-    SetAside {
-        /// What and why.
-        debt: Debt,
+    /// A node, step or resource was marked as failed.
+    MarkedFailed {
+        /// The failure.
+        failure: PlanFailure,
     },
-    /// Something for people that is no failure.
+    /// An informational message for the operator.
     Notice {
         /// The text.
         text: String,
     },
-    /// Somebody asked to stop: nothing new is started.
+    /// The operator interrupted the run, so no new step starts.
     Interrupted,
     /// The run has ended. Always the last event of a run.
     RunFinished {
-        /// How far the cluster is.
+        /// How close the cluster is to the desired state.
         progress: Option<Progress>,
-        /// What is set aside.
-        debt: Vec<Debt>,
+        /// The remaining failures.
+        failures: Vec<PlanFailure>,
         /// The exit code.
         code: u8,
     },

@@ -2,201 +2,219 @@
 
 use castrum_model::manifest::FAILING_CHECK_SECONDS;
 use castrum_model::names::{ComponentName, Timestamp};
-use castrum_model::preflight::PREFLIGHT_AGAIN_MS;
+use castrum_model::preflight::PREFLIGHT_RETRY_MS;
 use castrum_model::status::Verdict;
 use serde::Serialize;
 
 use crate::desired::Desired;
-use crate::observed::{Heard, Observed};
-use crate::plan::{Blocked, Gate};
+use crate::observed::{Heartbeat, Observed};
+use crate::plan::{Blocked, Condition};
 
-/// What is known of a wait beside itself.
+/// Timing and advice for one wait.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Outlook {
-    /// Since when it waits, as far as the node itself knows of it.
+pub struct WaitExplanation {
+    /// When the wait began. The node's own timestamp is used if it is earlier.
     pub since: Timestamp,
-    /// When what it waits for was last looked at or heard of, by the installer's clock.
+    /// When the awaited condition was last observed, by the CLI's clock.
     pub last_seen_at: Option<Timestamp>,
-    /// When it is looked at next; `None` where it is told as soon as it happens, or nobody looks any more.
+    /// When the condition is checked next. `None` if changes are reported immediately, or if it is no longer
+    /// checked.
     pub next_check: Option<Timestamp>,
-    /// How many seconds a run waits for it before it is debt; `None` where it never is by itself.
-    pub patience_seconds: Option<u32>,
-    /// What would open the gate, in a sentence.
+    /// How many seconds a run waits before it reports a failure. `None` if the wait has no timeout.
+    pub timeout_seconds: Option<u32>,
+    /// A phrase that describes the event that would end the wait.
     pub unblocks: String,
-    /// A command that shows more, without the name of the program and the blueprint (`-f`).
+    /// A command that shows more detail, without the binary's name and the blueprint (`-f`).
     pub command: Option<String>,
 }
 
 impl Blocked {
-    /// What is known of this wait beside itself.
-    pub fn outlook(&self, desired: &Desired, observed: &Observed) -> Outlook {
-        let heard = self.node.as_ref().and_then(|node| observed.nodes.get(node)?.heard.as_ref());
-        Outlook {
-            since: self.since.min(self.own_since(heard).unwrap_or(self.since)),
-            last_seen_at: self.last_seen_at(observed, heard),
-            next_check: self.next_check(desired, heard),
-            patience_seconds: self.patience(desired),
+    /// Explains this wait.
+    pub fn explain(&self, desired: &Desired, observed: &Observed) -> WaitExplanation {
+        let heartbeat = self.node.as_ref().and_then(|node| observed.nodes.get(node)?.heartbeat.as_ref());
+        WaitExplanation {
+            since: self.since.min(self.reported_since(heartbeat).unwrap_or(self.since)),
+            last_seen_at: self.last_seen_at(observed, heartbeat),
+            next_check: self.next_check(desired, heartbeat),
+            timeout_seconds: self.timeout_seconds(desired),
             unblocks: self.unblocks(desired),
             command: self.command(desired),
         }
     }
 
-    /// Since when a node or its component is as it is, by the installer's clock. A mere look knows no better.
-    fn own_since(&self, heard: Option<&Heard>) -> Option<Timestamp> {
-        let heard = heard?;
-        let since = match &self.gate {
-            Gate::Checks { component } => heard.status.components.get(component)?.since,
-            Gate::Node => heard.status.problem_since?,
+    /// When the node or component entered its current state, by the CLI's clock. A single observation has no
+    /// earlier timestamp.
+    fn reported_since(&self, heartbeat: Option<&Heartbeat>) -> Option<Timestamp> {
+        let heartbeat = heartbeat?;
+        let since = match &self.condition {
+            Condition::Checks { component } => heartbeat.status.components.get(component)?.since,
+            Condition::NodeProblem => heartbeat.status.problem_since?,
             _ => return None,
         };
-        Some(heard.by_our_clock(since))
+        Some(heartbeat.to_local_time(since))
     }
 
-    fn last_seen_at(&self, observed: &Observed, heard: Option<&Heard>) -> Option<Timestamp> {
-        match &self.gate {
-            Gate::Site { .. } | Gate::Blueprint => None,
-            Gate::Resource { .. } | Gate::NextTry { .. } | Gate::Somebody => {
+    fn last_seen_at(&self, observed: &Observed, heartbeat: Option<&Heartbeat>) -> Option<Timestamp> {
+        match &self.condition {
+            Condition::Site { .. } | Condition::Blueprint => None,
+            Condition::Resource { .. } | Condition::Retry { .. } | Condition::OperatorAction => {
                 Some(observed.taken_at).filter(|at| *at > Timestamp(0))
             }
-            Gate::Addresses | Gate::Machine => Some(observed.taken_at),
-            _ => heard.map(|heard| heard.at),
+            Condition::Addresses | Condition::Machine => Some(observed.taken_at),
+            _ => heartbeat.map(|heartbeat| heartbeat.at),
         }
     }
 
-    /// How many seconds it is waited for before it is debt.
-    fn patience(&self, desired: &Desired) -> Option<u32> {
+    /// The timeout of the wait in seconds.
+    fn timeout_seconds(&self, desired: &Desired) -> Option<u32> {
         let limits = &desired.limits;
-        match self.gate {
-            _ if self.by_debt => None,
-            Gate::Checks { .. } | Gate::Manifest { .. } | Gate::Replication { .. } => {
-                Some(limits.settle_seconds)
+        match self.condition {
+            _ if self.stalled => None,
+            Condition::Checks { .. } | Condition::Manifest { .. } | Condition::UpgradeGate { .. } => {
+                Some(limits.ready_seconds)
             }
-            Gate::Agent { again: true } => Some(limits.silence_seconds),
-            Gate::Agent { again: false } => Some(limits.boot_seconds),
-            Gate::Availability { .. } => {
+            Condition::Agent { reconnect: true } => Some(limits.heartbeat_seconds),
+            Condition::Agent { reconnect: false } => Some(limits.boot_seconds),
+            Condition::Availability { .. } => {
                 let pinned = self.node.as_ref().and_then(|node| desired.state.cordons().get(node));
-                pinned.and_then(|pinned| pinned.patience_seconds).or(Some(limits.drain_seconds))
+                pinned.and_then(|pinned| pinned.timeout_seconds).or(Some(limits.drain_seconds))
             }
             _ => None,
         }
     }
 
-    fn next_check(&self, desired: &Desired, heard: Option<&Heard>) -> Option<Timestamp> {
-        match &self.gate {
-            Gate::NextTry { at } => Some(*at),
-            Gate::Checks { component } => next_run(desired, heard?, component),
-            Gate::Preflight => {
-                let (heard, report) = (heard?, heard?.status.preflight.as_ref()?);
-                let age = heard.status.at.since(report.at);
-                Some(Timestamp((heard.at.0 + PREFLIGHT_AGAIN_MS).saturating_sub(age)))
+    fn next_check(&self, desired: &Desired, heartbeat: Option<&Heartbeat>) -> Option<Timestamp> {
+        match &self.condition {
+            Condition::Retry { at } => Some(*at),
+            Condition::Checks { component } => next_run(desired, heartbeat?, component),
+            Condition::Preflight => {
+                let (heartbeat, report) = (heartbeat?, heartbeat?.status.preflight.as_ref()?);
+                let age = heartbeat.status.at.since(report.at);
+                Some(Timestamp((heartbeat.at.0 + PREFLIGHT_RETRY_MS).saturating_sub(age)))
             }
             _ => None,
         }
     }
 
     fn unblocks(&self, desired: &Desired) -> String {
-        use Gate::{Addresses, Bundle, Canary, Component, Founding, Members, Program, Resource, Turn};
-        match &self.gate {
+        use Condition::{
+            Addresses, AgentBinary, Bootstrap, Bundle, Canary, Component, Members, Resource, Turn,
+        };
+        match &self.condition {
             Addresses
             | Bundle { .. }
             | Canary { .. }
-            | Program
+            | AgentBinary
             | Component { .. }
-            | Founding { .. }
+            | Bootstrap { .. }
             | Members { .. }
             | Resource { .. }
             | Turn
-                if self.by_debt =>
+                if self.stalled =>
             {
-                "what it waits for is set aside: that to be mended, and another apply".to_owned()
-            }
-            Gate::NextTry { .. } => "the next try to succeed; it comes by itself".to_owned(),
-            Gate::Somebody => "what failed to be mended, and another apply".to_owned(),
-            Gate::Site { site } => {
-                format!("the site `{site}` to answer: look at its network and credentials, then apply again")
-            }
-            Gate::Resource { path } => format!("`{path}` to be as it is wanted; it is worked on"),
-            Gate::Addresses => "the machines to have their addresses; their place gives them".to_owned(),
-            Gate::Machine => "somebody to bring the machine back, or to resume it, at its place".to_owned(),
-            Gate::Preflight => "what it lacks to be mended; its agent looks again by itself".to_owned(),
-            Gate::Node => "what the node says to be mended there".to_owned(),
-            Gate::Agent { .. } => "the agent to reach a master; its log says what hinders it".to_owned(),
-            Gate::Bundle { component } => {
-                format!("the bundle of {component} to be on some master; the installer brings it there")
-            }
-            Gate::Program => "the agent to be on some master; the installer brings it there".to_owned(),
-            Gate::Component { component } => {
-                format!("{component} to become healthy; nothing is to be done here")
-            }
-            Gate::Founding { component } => format!("the node that founds {component} to have done so"),
-            Gate::Members { component } => {
-                format!("the members of {component} to be changed; that goes on by itself, one by one")
-            }
-            Gate::Turn => "the nodes before it to be healthy after their change".to_owned(),
-            Gate::Canary { node } => format!("{node} to be well with the change; its health is watched"),
-            Gate::Replication { node, component, check } => {
-                format!("what the check {check} of {component} finds on {node} to be mended there")
-            }
-            Gate::FellBack { .. } => {
-                "what was not well to be mended in the blueprint, or where it lies, and another apply; the same is tried \
-                 again with `--retry`"
+                "the failure that blocks this wait to be fixed, followed by another `castrum apply`"
                     .to_owned()
             }
-            Gate::Manifest { generation } => {
-                format!("the agent to fetch generation {generation}; its log says what hinders it")
+            Condition::Retry { .. } => "the automatic retry to succeed".to_owned(),
+            Condition::OperatorAction => {
+                "the failure to be fixed, followed by another `castrum apply`".to_owned()
             }
-            Gate::Checks { component } if desired.renderer.has_process(component) => {
-                format!("the checks of {component} to be ok; its log says why they are not")
+            Condition::Site { site } => {
+                format!("site `{site}` to respond: check its network and credentials, then apply again")
             }
-            Gate::Checks { component } => format!("the checks of {component} to be ok"),
-            Gate::Availability { workload: Some(1..) } => {
-                "the tasks on the node to end; those of services begin elsewhere, if there is room".to_owned()
+            Condition::Resource { path } => {
+                format!("`{path}` to reach its desired state, which is in progress")
             }
-            Gate::Availability { .. } => {
-                "a master to answer the node's agent; its log says what hinders it".to_owned()
+            Condition::Addresses => "the provider to assign addresses to the machines".to_owned(),
+            Condition::Machine => {
+                "an operator to bring back or resume the machine at its provider".to_owned()
             }
-            Gate::Blueprint => "the blueprint to declare what there is".to_owned(),
+            Condition::Preflight => {
+                "the unmet requirements to be fixed; the agent rechecks them automatically".to_owned()
+            }
+            Condition::NodeProblem => "the problem that the node reports to be fixed on the node".to_owned(),
+            Condition::Agent { .. } => {
+                "the agent to reach a master; see the agent's log for the cause".to_owned()
+            }
+            Condition::Bundle { component } => {
+                format!("the CLI to upload the bundle of {component} to a master")
+            }
+            Condition::AgentBinary => "the CLI to upload the agent binary to a master".to_owned(),
+            Condition::Component { component } => {
+                format!("{component} to become healthy; no action is needed here")
+            }
+            Condition::Bootstrap { component } => format!("the bootstrap node to bootstrap {component}"),
+            Condition::Members { component } => {
+                format!(
+                    "the membership changes of {component} to finish; they run automatically, one at a time"
+                )
+            }
+            Condition::Turn => "the earlier nodes of the rollout to become healthy".to_owned(),
+            Condition::Canary { node } => format!("canary {node} to stay healthy with the change"),
+            Condition::UpgradeGate { node, component, check } => {
+                format!("the problem that check {check} of {component} reports on {node} to be fixed")
+            }
+            Condition::RolledBack { .. } => {
+                "the cause of the rollback to be fixed in the blueprint or on the node, followed by \
+                 another `castrum apply`; use `--retry` to try the same change again"
+                    .to_owned()
+            }
+            Condition::Manifest { generation } => {
+                format!("the agent to fetch generation {generation}; see the agent's log for the cause")
+            }
+            Condition::Checks { component } if desired.renderer.has_process(component) => {
+                format!("the checks of {component} to pass; see its log for the cause")
+            }
+            Condition::Checks { component } => format!("the checks of {component} to pass"),
+            Condition::Availability { workload: Some(1..) } => {
+                "the node's tasks to stop; service tasks restart on other nodes if there is capacity"
+                    .to_owned()
+            }
+            Condition::Availability { .. } => {
+                "a master to answer the node's agent; see the agent's log for the cause".to_owned()
+            }
+            Condition::Blueprint => "the blueprint to be changed to match the existing cluster".to_owned(),
         }
     }
 
     fn command(&self, desired: &Desired) -> Option<String> {
         let node = self.node.as_ref();
-        match &self.gate {
-            Gate::Checks { component } if !desired.renderer.has_process(component) => {
+        match &self.condition {
+            Condition::Checks { component } if !desired.renderer.has_process(component) => {
                 Some("get checks".to_owned())
             }
-            Gate::Checks { component } => node.map(|node| format!("node logs {node} {component}")),
-            Gate::Agent { .. }
-            | Gate::FellBack { .. }
-            | Gate::Node
-            | Gate::Manifest { .. }
-            | Gate::Availability { .. } => node.map(|node| format!("node logs {node} agent")),
-            Gate::Component { component } => Some(format!("explain wait {component}")),
-            Gate::Canary { node } => Some(format!("explain wait {node}")),
-            Gate::Replication { component, .. } if !desired.renderer.has_process(component) => {
+            Condition::Checks { component } => node.map(|node| format!("node logs {node} {component}")),
+            Condition::Agent { .. }
+            | Condition::RolledBack { .. }
+            | Condition::NodeProblem
+            | Condition::Manifest { .. }
+            | Condition::Availability { .. } => node.map(|node| format!("node logs {node} agent")),
+            Condition::Component { component } => Some(format!("explain wait {component}")),
+            Condition::Canary { node } => Some(format!("explain wait {node}")),
+            Condition::UpgradeGate { component, .. } if !desired.renderer.has_process(component) => {
                 Some("get checks".to_owned())
             }
-            Gate::Replication { node, component, .. } => Some(format!("node logs {node} {component}")),
-            Gate::Preflight => node.map(|node| format!("preflight {node}")),
-            Gate::Somebody => Some("get resources".to_owned()),
+            Condition::UpgradeGate { node, component, .. } => Some(format!("node logs {node} {component}")),
+            Condition::Preflight => node.map(|node| format!("preflight {node}")),
+            Condition::OperatorAction => Some("get resources".to_owned()),
             _ => None,
         }
     }
 }
 
-/// When the first of a component's checks that are not ok is run again, by the installer's clock.
-fn next_run(desired: &Desired, heard: &Heard, component: &ComponentName) -> Option<Timestamp> {
-    let status = heard.status.components.get(component)?;
+/// When the first failing check of a component runs again, by the CLI's clock.
+fn next_run(desired: &Desired, heartbeat: &Heartbeat, component: &ComponentName) -> Option<Timestamp> {
+    let status = heartbeat.status.components.get(component)?;
     let every = desired.renderer.check_intervals(component);
-    let ill = |(check, result): &(&String, &castrum_model::status::CheckResult)| {
-        result.verdict != Verdict::Ok && desired.renderer.is_of_health(component, check)
+    let is_failing = |(check, result): &(&String, &castrum_model::status::CheckResult)| {
+        result.verdict != Verdict::Ok && desired.renderer.is_health_check(component, check)
     };
-    let awaited = status.checks.iter().filter(ill);
+    let awaited = status.checks.iter().filter(is_failing);
     let due = |(name, result): (&String, &castrum_model::status::CheckResult)| {
-        // What is not ok is looked at more often than what is; this is the latest.
+        // Failing checks run more often than passing ones. This is an upper bound.
         let ahead = u64::from(FAILING_CHECK_SECONDS.min(*every.get(name.as_str())?)) * 1000;
-        let age = heard.status.at.since(result.at);
-        Some(Timestamp((heard.at.0 + ahead).saturating_sub(age)))
+        let age = heartbeat.status.at.since(result.at);
+        Some(Timestamp((heartbeat.at.0 + ahead).saturating_sub(age)))
     };
     awaited.filter_map(due).min()
 }

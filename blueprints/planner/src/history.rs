@@ -4,56 +4,58 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::Timestamp;
 
-use crate::event::{Event, What};
-use crate::observed::{Failed, Observed, StepFailure};
+use crate::event::{Event, EventKind};
+use crate::observed::{FailedAttempt, Observed, StepFailure};
 use crate::plan::{Blocked, Plan, Progress, StepId, Subject, WaitReason};
 
-/// The steps that the last run of a journal failed at and did not mend, by id. Unless it is `under_way`, nobody tries them
-/// again.
-pub fn failures_told(events: &[Event], under_way: bool) -> BTreeMap<StepId, StepFailure> {
-    let begun = events.iter().rposition(|event| matches!(event.what, What::RunStarted { .. }));
-    let mut told = Observed::default();
+/// The steps that failed in the journal's last run and did not succeed later, by id. They have a retry time
+/// only if the run is still `in_progress`.
+pub fn failures_from_journal(events: &[Event], in_progress: bool) -> BTreeMap<StepId, StepFailure> {
+    let begun = events.iter().rposition(|event| matches!(event.kind, EventKind::RunStarted { .. }));
+    let mut recovered = Observed::default();
     for event in &events[begun.unwrap_or_default()..] {
-        match &event.what {
-            What::StepFailed { id, message, hint, retry_at } => {
+        match &event.kind {
+            EventKind::StepFailed { id, message, hint, retry_at } => {
                 let message =
                     hint.as_ref().map_or_else(|| message.clone(), |hint| format!("{message}: {hint}"));
-                let retry_at = retry_at.filter(|_| under_way);
-                told.failed(id, Failed { message, at: None, retry_at }, event.at);
+                let retry_at = retry_at.filter(|_| in_progress);
+                recovered.record_failure(id, FailedAttempt { message, call: None, retry_at }, event.at);
             }
-            What::StepDone { id, .. } => told.succeeded(id),
+            EventKind::StepDone { id, .. } => recovered.record_success(id),
             _ => {}
         }
     }
-    told.failures
+    recovered.failures
 }
 
-/// Since when things have been waited for, over plan after plan.
+/// Tracks when each wait began, across planning rounds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Waiting {
+pub struct WaitTracker {
     since: BTreeMap<(Subject, WaitReason), Timestamp>,
 }
 
-impl Waiting {
-    /// What the last run of a journal told of its waits: they have lasted since then, unless it ended well.
-    pub fn told(events: &[Event]) -> Self {
-        let last = events.iter().rev().take_while(|event| !matches!(event.what, What::RunStarted { .. }));
-        let told = last.into_iter().find_map(|event| match &event.what {
-            What::Waiting { blocked } => Some(Self::of(blocked)),
-            What::RunFinished { progress: Some(Progress::Converged), .. } => Some(Self::default()),
+impl WaitTracker {
+    /// Resumes the waits of the journal's last run, unless that run converged.
+    pub fn from_journal(events: &[Event]) -> Self {
+        let last =
+            events.iter().rev().take_while(|event| !matches!(event.kind, EventKind::RunStarted { .. }));
+        let recovered = last.into_iter().find_map(|event| match &event.kind {
+            EventKind::Waiting { blocked } => Some(Self::from_waits(blocked)),
+            EventKind::RunFinished { progress: Some(Progress::Converged), .. } => Some(Self::default()),
             _ => None,
         });
-        told.unwrap_or_default()
+        recovered.unwrap_or_default()
     }
 
-    /// What was told of waits before.
-    fn of(blocked: &[Blocked]) -> Self {
+    /// Starts from previously reported waits.
+    fn from_waits(blocked: &[Blocked]) -> Self {
         let key = |blocked: &Blocked| (blocked.subject.clone(), blocked.waits_for.clone());
         Self { since: blocked.iter().map(|blocked| (key(blocked), blocked.since)).collect() }
     }
 
-    /// Takes in the waits of a plan, and lets each begin when it was first seen. What is no longer awaited is forgotten.
-    pub fn note(&mut self, plan: &mut Plan) {
+    /// Sets the start of each wait in `plan` to when it was first seen, and forgets the waits that have
+    /// ended.
+    pub fn track(&mut self, plan: &mut Plan) {
         let mut since = BTreeMap::new();
         for blocked in &mut plan.blocked {
             let key = (blocked.subject.clone(), blocked.waits_for.clone());
@@ -68,77 +70,90 @@ impl Waiting {
 mod tests {
     use super::*;
     use crate::event::EVENT_FORMAT;
-    use crate::plan::Gate;
+    use crate::plan::Condition;
 
     fn step(node: &str) -> StepId {
         StepId::Enroll { node: node.parse().unwrap() }
     }
 
-    fn event(at: u64, what: What) -> Event {
-        Event { format_version: EVENT_FORMAT, at: Timestamp(at), run: "r".to_owned(), what }
+    fn event(at: u64, kind: EventKind) -> Event {
+        Event { format_version: EVENT_FORMAT, at: Timestamp(at), run: "r".to_owned(), kind }
     }
 
     #[test]
-    fn what_the_last_run_failed_at_is_told_until_it_is_mended() {
+    fn failed_steps_of_the_last_run_are_reported_until_they_succeed() {
         let failed = |at, id: &str| {
-            let (message, hint) = ("no room".to_owned(), Some("ask for more".to_owned()));
-            event(at, What::StepFailed { id: step(id), message, hint, retry_at: Some(Timestamp(at + 5)) })
+            let (message, hint) = ("out of capacity".to_owned(), Some("raise the quota".to_owned()));
+            event(
+                at,
+                EventKind::StepFailed { id: step(id), message, hint, retry_at: Some(Timestamp(at + 5)) },
+            )
         };
         let cluster: castrum_model::names::ClusterId = "0123456789ab".parse().expect("an id");
-        let started = event(2, What::RunStarted { verb: "apply".to_owned(), cluster });
-        let done = event(6, What::StepDone { id: step("b"), outcome: String::new() });
+        let started = event(2, EventKind::RunStarted { command: "apply".to_owned(), cluster });
+        let done = event(6, EventKind::StepDone { id: step("b"), outcome: String::new() });
         let events = [failed(1, "earlier"), started, failed(3, "a"), failed(4, "b"), failed(5, "a"), done];
-        let told = failures_told(&events, true);
-        assert_eq!(told.keys().collect::<Vec<_>>(), [&step("a")]);
-        let known = (told[&step("a")].first, told[&step("a")].attempts, told[&step("a")].retry_at);
+        let recovered = failures_from_journal(&events, true);
+        assert_eq!(recovered.keys().collect::<Vec<_>>(), [&step("a")]);
+        let known =
+            (recovered[&step("a")].first, recovered[&step("a")].attempts, recovered[&step("a")].retry_at);
         assert_eq!(known, (Timestamp(3), 2, Some(Timestamp(10))));
-        assert_eq!(told[&step("a")].message, "no room: ask for more");
-        assert_eq!(failures_told(&events, false)[&step("a")].retry_at, None, "nobody tries it again");
-        assert!(failures_told(&[], true).is_empty());
+        assert_eq!(recovered[&step("a")].message, "out of capacity: raise the quota");
+        assert_eq!(
+            failures_from_journal(&events, false)[&step("a")].retry_at,
+            None,
+            "a finished run does not retry"
+        );
+        assert!(failures_from_journal(&[], true).is_empty());
     }
 
     fn plan(waits: &[(&str, u64)]) -> Plan {
         let blocked = |(subject, since): &(&str, u64)| Blocked {
             subject: step(subject).into(),
             waits_for: WaitReason::DrainTurn,
-            gate: Gate::Turn,
+            condition: Condition::Turn,
             since: Timestamp(*since),
             last_seen: String::new(),
             node: None,
-            by_debt: false,
+            stalled: false,
         };
         Plan { blocked: waits.iter().map(blocked).collect(), ..Plan::default() }
     }
 
-    fn noted(waiting: &mut Waiting, waits: &[(&str, u64)]) -> Vec<u64> {
+    fn noted(waiting: &mut WaitTracker, waits: &[(&str, u64)]) -> Vec<u64> {
         let mut plan = plan(waits);
-        waiting.note(&mut plan);
+        waiting.track(&mut plan);
         plan.blocked.iter().map(|blocked| blocked.since.0).collect()
     }
 
     #[test]
     fn a_wait_begins_when_it_was_first_seen() {
-        let mut waiting = Waiting::default();
+        let mut waiting = WaitTracker::default();
         assert_eq!(noted(&mut waiting, &[("a", 5), ("b", 6)]), [5, 6]);
         assert_eq!(noted(&mut waiting, &[("a", 9), ("b", 3)]), [5, 3]);
         assert_eq!(noted(&mut waiting, &[("b", 12)]), [3]);
-        assert_eq!(noted(&mut waiting, &[("a", 20), ("b", 21)]), [20, 3], "`a` was over in between");
+        assert_eq!(
+            noted(&mut waiting, &[("a", 20), ("b", 21)]),
+            [20, 3],
+            "the wait for `a` ended in between"
+        );
     }
 
     #[test]
-    fn waits_that_the_last_run_told_go_on_unless_it_ended_well() {
+    fn waits_of_the_last_run_continue_unless_it_converged() {
         let cluster: castrum_model::names::ClusterId = "0123456789ab".parse().expect("an id");
-        let started = || event(1, What::RunStarted { verb: "apply".to_owned(), cluster: cluster.clone() });
-        let waiting = || event(5, What::Waiting { blocked: plan(&[("a", 5)]).blocked });
-        let ended = |progress| event(8, What::RunFinished { progress, debt: Vec::new(), code: 0 });
-        let since = |events: &[Event]| noted(&mut Waiting::told(events), &[("a", 9)]);
-        assert_eq!(since(&[started(), waiting()]), [5], "it goes on, or was killed");
+        let started =
+            || event(1, EventKind::RunStarted { command: "apply".to_owned(), cluster: cluster.clone() });
+        let waiting = || event(5, EventKind::Waiting { blocked: plan(&[("a", 5)]).blocked });
+        let ended = |progress| event(8, EventKind::RunFinished { progress, failures: Vec::new(), code: 0 });
+        let since = |events: &[Event]| noted(&mut WaitTracker::from_journal(events), &[("a", 9)]);
+        assert_eq!(since(&[started(), waiting()]), [5], "the run is still in progress or was killed");
         assert_eq!(since(&[started(), waiting(), ended(Some(Progress::Partial))]), [5]);
         assert_eq!(
             since(&[started(), waiting(), ended(Some(Progress::Converged))]),
             [9],
             "that wait was over"
         );
-        assert_eq!(since(&[started(), waiting(), started()]), [9], "of another run");
+        assert_eq!(since(&[started(), waiting(), started()]), [9], "the wait belongs to an earlier run");
     }
 }

@@ -15,16 +15,18 @@ mod upgrade;
 use castrum_model::names::{ClusterId, ClusterName};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use applied_config::left_for_good;
-pub use applied_config::{Applied, Attribute, Irreversible, IrreversibleChange, Makeup, makeups};
-pub use applied_machines::{MachineMakeup, Machines, machines};
-pub use hosts::{declared_nodes, existing_machines, former_machines};
-pub(crate) use hosts::{last_number, numbered};
+pub(crate) use applied_config::irreversibly_upgraded_bundles;
+pub use applied_config::{
+    AppliedConfig, AppliedConfigs, Attribute, IrreversibleChange, IrreversibleChanges, component_configs,
+};
+pub use applied_machines::{MachineConfig, MachineConfigs, machine_configs};
+pub use hosts::{declared_nodes, existing_machines, undeclared_hosts};
+pub(crate) use hosts::{last_number, node_ordinals};
 pub use lifecycle::NodeLifecycle;
 pub use pins::{LockedComponent, LockedImage, LockedStack, Pins};
 pub use sites::LockedSite;
 pub use state::{ClusterState, PendingRestore, StateChange};
-pub use upgrade::{BackError, taken_back, upgraded};
+pub use upgrade::{PinRollbackError, roll_back_pins, upgrade_pins};
 
 /// The format version that this build reads and writes.
 const LOCK_FORMAT: u32 = 2;
@@ -85,7 +87,7 @@ struct Header {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LockError {
     /// The text is not a valid lock file.
-    #[error("the lock file cannot be read: {0}")]
+    #[error("failed to parse the lock file: {0}")]
     Unreadable(String),
     /// An older version of Castrum wrote the file.
     #[error(
@@ -110,7 +112,7 @@ impl LockError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Unreadable(_) => {
-                "take it back from version control: nothing else knows which cluster is meant"
+                "restore the lock file from version control: it is the only record of the cluster's id"
             }
             Self::OlderFormat { .. } => {
                 "the file cannot be converted: keep using the older version for this cluster, or run `castrum destroy` with \

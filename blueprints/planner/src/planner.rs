@@ -19,12 +19,12 @@ use crate::rollout;
 use crate::rollout::manifests::RenderCache;
 use crate::rollout::{artifacts, availability, keys};
 
-/// Plans the next round. Linear in nodes.
+/// Plans the next round. The cost is linear in the number of nodes.
 pub fn plan(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Plan, RenderError> {
     Planner { rendered: RenderCache::default() }.plan(desired, observed, now)
 }
 
-/// Plans round after round, and keeps what it rendered as long as it stays the same. The plans are those of [`plan`].
+/// Plans successive rounds and caches rendered manifests between them. The plans equal those of [`plan`].
 #[derive(Debug)]
 pub struct Planner {
     rendered: RenderCache,
@@ -32,7 +32,7 @@ pub struct Planner {
 
 impl Default for Planner {
     fn default() -> Self {
-        Self { rendered: RenderCache::for_many() }
+        Self { rendered: RenderCache::persistent() }
     }
 }
 
@@ -44,18 +44,18 @@ impl Planner {
         observed: &Observed,
         now: Timestamp,
     ) -> Result<Plan, RenderError> {
-        let desired = &*desired.as_seen(observed);
+        let desired = &*desired.adjusted_to(observed);
         let mut draft = Draft::new(desired, observed, now);
         resources::plan(&mut draft);
-        let leave = removal::plan(&mut draft);
-        let standings = enrollment::plan(&mut draft);
-        keys::renew(&mut draft, &standings);
-        let depot = artifacts::plan(&mut draft, &standings);
-        rollout::plan(&mut draft, &standings, depot, &leave, &mut self.rendered)?;
-        draft.end_vain_waits();
+        let to_decommission = removal::plan(&mut draft);
+        let node_states = enrollment::plan(&mut draft);
+        keys::renew(&mut draft, &node_states);
+        let uploads = artifacts::plan(&mut draft, &node_states);
+        rollout::plan(&mut draft, &node_states, uploads, &to_decommission, &mut self.rendered)?;
+        draft.detect_deadlock();
         let plan = draft.finish();
         Ok(match &desired.only {
-            Some(node) => availability::only(plan, node, &desired.agent),
+            Some(node) => availability::restrict_to_node(plan, node, &desired.agent),
             None => plan,
         })
     }

@@ -1,20 +1,20 @@
-//! Finding a cluster again: what the places show by label, what each machine says of itself, and how sure that makes us.
+//! Rediscovers a cluster by comparing the providers' labels with the identity that each machine reports.
 //!
 //! ```text
-//! label ─┐                      certain: both say the same
-//!        ├──▶ judge ──▶ Finding  likely: the label alone          missing: declared, and not there
-//! word ──┘                      ambiguous: they contradict        surplus: there, and not declared
+//! label ────┐                         certain: both agree         missing: declared, but not found
+//!           ├──▶ assess ──▶ Finding   likely: the label only      surplus: found, but not declared
+//! identity ─┘                         ambiguous: they disagree
 //! ```
 //!
-//! What one machine says of the cluster's keys is believed only if most machines say it: a single one that was broken
-//! into does not choose whom all others trust.
+//! A CA is accepted only if most machines report it, so that one compromised machine cannot choose whom the
+//! others trust.
 
 mod readmit;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourceKind, ResourcePath};
-use castrum_model::resource::{PowerState, ResourceSeen};
+use castrum_model::resource::{ObservedResource, PowerState};
 use serde::{Deserialize, Serialize};
 
 use crate::desired::Desired;
@@ -22,248 +22,271 @@ use crate::observed::Observed;
 
 pub use readmit::{forecast_recover, plan_recover};
 
-/// How sure it is that a resource is what its label says.
+/// How certain it is that a resource is what its label says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Confidence {
-    /// Its label and its agent say the same.
+    /// The label and the agent agree.
     Certain,
-    /// Its label says so, and there is nobody to ask, or nobody answers.
+    /// Only the label identifies the resource: it has no agent, or the agent did not answer.
     Likely,
-    /// Something contradicts its label.
+    /// Other evidence contradicts the label.
     Ambiguous,
-    /// It is declared, and was not found.
+    /// The resource is declared, but was not found.
     Missing,
-    /// It is declared, and its place could not be looked at.
-    Unseen,
-    /// It was found, and is not declared.
+    /// The resource is declared, but its site could not be observed.
+    Unobserved,
+    /// The resource was found, but is not declared.
     Surplus,
 }
 
 impl Confidence {
-    /// The word for it.
+    /// The lower-case name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Certain => "certain",
             Self::Likely => "likely",
             Self::Ambiguous => "ambiguous",
             Self::Missing => "missing",
-            Self::Unseen => "unseen",
+            Self::Unobserved => "unobserved",
             Self::Surplus => "surplus",
         }
     }
 }
 
-/// What is known of one resource.
+/// The result of identifying one resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// Which.
+    /// The resource.
     pub resource: ResourcePath,
-    /// How sure it is.
+    /// How certain the identification is.
     pub confidence: Confidence,
-    /// By what it was found, or what contradicts.
-    pub found: String,
-    /// What a person can do about it.
+    /// The evidence for or against the identification.
+    pub evidence: String,
+    /// The next step for the operator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub remedy: Option<String>,
+    pub hint: Option<String>,
 }
 
-/// What a machine says of itself.
+/// The identity that a machine reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Word {
-    /// The cluster that it was told to be in.
+pub struct ReportedIdentity {
+    /// The cluster that the machine is configured for.
     pub cluster: ClusterId,
-    /// The node that it was told to be.
+    /// The node name that the machine is configured with.
     pub node: NodeName,
-    /// The generation that its agent holds.
+    /// The generation of the agent's manifest.
     pub generation: u64,
-    /// The fingerprint of the CA that its agent trusts, where it has one.
+    /// The fingerprint of the CA that the agent trusts, if any.
     pub authority: Option<Digest>,
-    /// The fingerprints of the CAs before that.
+    /// The fingerprints of the CAs that the agent trusted earlier.
     pub former: BTreeSet<Digest>,
-    /// The components that were not healthy when it was asked.
-    pub unwell: BTreeSet<ComponentName>,
+    /// The components that were unhealthy at the time of the query.
+    pub unhealthy: BTreeSet<ComponentName>,
 }
 
-/// What came of asking a machine.
+/// The result of querying a machine over SSH.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    /// It told.
-    Said(Word),
-    /// There is no agent on it, or one that was told nothing yet.
+pub enum ProbeResult {
+    /// The machine reported its identity.
+    Identified(ReportedIdentity),
+    /// The machine has no agent, or its agent is not configured yet.
     NoAgent,
-    /// It shows another host key than the one on record.
-    OtherHostKey(String),
-    /// Nothing vouches for its host key, which has this fingerprint.
+    /// The machine's host key differs from the recorded one.
+    HostKeyMismatch(String),
+    /// The machine's host key, which has this fingerprint, is not known.
     UnknownHostKey(String),
-    /// It did not answer, or did not let us in.
-    Silent(String),
+    /// The machine did not answer or refused the login.
+    Unreachable(String),
 }
 
-/// What came of asking all of them.
+/// The results of querying all machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Asked {
-    /// The answers, by machine. One that is off was not asked.
-    pub answers: BTreeMap<ResourcePath, Answer>,
-    /// The fingerprint of the CA in our keyring, if there is one.
+pub struct ProbeResults {
+    /// The result for each machine. Machines that are powered off are not queried.
+    pub answers: BTreeMap<ResourcePath, ProbeResult>,
+    /// The fingerprint of the CA in the local keyring, if there is one.
     pub authority: Option<Digest>,
 }
 
-/// The nodes that a new keyring has to be brought to.
+/// The nodes that still use an old CA and need the new keyring.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Strangers {
-    /// Those that can be admitted anew, with the components that were not healthy on them before.
-    pub known: BTreeMap<NodeName, BTreeSet<ComponentName>>,
-    /// Those that could not be asked, and why.
-    pub unread: BTreeMap<NodeName, String>,
+pub struct OldCaNodes {
+    /// The nodes that can be re-enrolled, each with the components that were already unhealthy.
+    pub reachable: BTreeMap<NodeName, BTreeSet<ComponentName>>,
+    /// The nodes that could not be queried, with the reason.
+    pub unreachable: BTreeMap<NodeName, String>,
 }
 
-impl Asked {
-    /// The word of a machine.
-    pub fn word(&self, machine: &ResourcePath) -> Option<&Word> {
+impl ProbeResults {
+    /// The identity that a machine reported.
+    pub fn identity_of(&self, machine: &ResourcePath) -> Option<&ReportedIdentity> {
         match self.answers.get(machine)? {
-            Answer::Said(word) => Some(word),
+            ProbeResult::Identified(identity) => Some(identity),
             _ => None,
         }
     }
 
-    /// The CAs that most of the machines that told know of; our own is one of them.
-    pub fn agreed(&self, cluster: &ClusterId) -> BTreeSet<Digest> {
-        let words = || {
+    /// The CAs that a majority of the answering machines know, plus the local keyring's CA.
+    pub fn accepted_cas(&self, cluster: &ClusterId) -> BTreeSet<Digest> {
+        let identities = || {
             self.answers.values().filter_map(|answer| match answer {
-                Answer::Said(word) if word.cluster == *cluster => Some(word),
+                ProbeResult::Identified(identity) if identity.cluster == *cluster => Some(identity),
                 _ => None,
             })
         };
         let mut counts: BTreeMap<&Digest, usize> = BTreeMap::new();
-        for word in words() {
-            for known in word.former.iter().chain(&word.authority).collect::<BTreeSet<_>>() {
+        for identity in identities() {
+            for known in identity.former.iter().chain(&identity.authority).collect::<BTreeSet<_>>() {
                 *counts.entry(known).or_default() += 1;
             }
         }
-        let most = words().count() / 2 + 1;
+        let most = identities().count() / 2 + 1;
         let agreed = counts.into_iter().filter(|(_, count)| *count >= most).map(|(known, _)| known.clone());
         agreed.chain(self.authority.clone()).collect()
     }
 }
 
-/// Judges everything that is declared or was found.
-pub fn judge(desired: &Desired, observed: &Observed, asked: &Asked) -> Vec<Finding> {
-    let agreed = asked.agreed(&desired.cluster);
+/// Returns a finding for every resource that is declared or was found.
+pub fn assess(desired: &Desired, observed: &Observed, probes: &ProbeResults) -> Vec<Finding> {
+    let agreed = probes.accepted_cas(&desired.cluster);
     let paths: BTreeSet<&ResourcePath> = desired.resources.keys().chain(observed.resources.keys()).collect();
     let one =
         |path: &&ResourcePath| match (observed.resources.get(*path), desired.resources.contains_key(*path)) {
-            (Some(seen), true) => found(desired, seen, asked, &agreed),
-            (Some(seen), false) => surplus(seen),
+            (Some(existing), true) => assess_existing(desired, existing, probes, &agreed),
+            (Some(existing), false) => surplus(existing),
             (None, _) => absent(observed, path),
         };
     paths.iter().map(one).collect()
 }
 
-/// Whether something that is declared contradicts itself: then nothing is changed.
+/// Whether a declared resource is ambiguous, in which case recovery changes nothing.
 pub fn is_refused(desired: &Desired, findings: &[Finding]) -> bool {
     let declared = |finding: &&Finding| desired.resources.contains_key(&finding.resource);
     findings.iter().filter(declared).any(|finding| finding.confidence == Confidence::Ambiguous)
 }
 
-/// The nodes whose agents hold to a keyring that is not ours.
-pub fn strangers(desired: &Desired, observed: &Observed, asked: &Asked) -> Strangers {
-    let mut strangers = Strangers::default();
+/// The nodes whose agents trust a CA other than the local keyring's.
+pub fn old_ca_nodes(desired: &Desired, observed: &Observed, probes: &ProbeResults) -> OldCaNodes {
+    let mut nodes = OldCaNodes::default();
     for (name, node) in desired.nodes.iter() {
-        let Some(seen) = observed.resources.get(&node.machine) else { continue };
-        match asked.answers.get(&node.machine) {
-            Some(Answer::Said(word)) if word.authority.is_some() && word.authority != asked.authority => {
-                strangers.known.insert(name.clone(), word.unwell.clone());
+        let Some(existing) = observed.resources.get(&node.machine) else { continue };
+        match probes.answers.get(&node.machine) {
+            Some(ProbeResult::Identified(identity))
+                if identity.authority.is_some() && identity.authority != probes.authority =>
+            {
+                nodes.reachable.insert(name.clone(), identity.unhealthy.clone());
             }
-            Some(Answer::Said(_) | Answer::NoAgent) => {}
-            Some(Answer::Silent(reason)) => {
-                strangers.unread.insert(name.clone(), reason.clone());
+            Some(ProbeResult::Identified(_) | ProbeResult::NoAgent) => {}
+            Some(ProbeResult::Unreachable(reason)) => {
+                nodes.unreachable.insert(name.clone(), reason.clone());
             }
-            Some(Answer::OtherHostKey(found) | Answer::UnknownHostKey(found)) => {
-                strangers.unread.insert(name.clone(), format!("its host key {found} was not accepted"));
+            Some(ProbeResult::HostKeyMismatch(key) | ProbeResult::UnknownHostKey(key)) => {
+                nodes.unreachable.insert(name.clone(), format!("its host key {key} was not accepted"));
             }
             None => {
-                strangers.unread.insert(name.clone(), power(seen));
+                nodes.unreachable.insert(name.clone(), unqueried_reason(existing));
             }
         }
     }
-    strangers
+    nodes
 }
 
-fn found(desired: &Desired, seen: &ResourceSeen, asked: &Asked, agreed: &BTreeSet<Digest>) -> Finding {
-    let path = &seen.path;
-    if let (true, Some(note)) = (seen.ready, &seen.note) {
-        let remedy = "remove the label from the one that it is not, or remove that one";
-        return ambiguous(path, format!("its label is there twice: {note}"), remedy);
+fn assess_existing(
+    desired: &Desired,
+    existing: &ObservedResource,
+    probes: &ProbeResults,
+    agreed: &BTreeSet<Digest>,
+) -> Finding {
+    let path = &existing.path;
+    if let (true, Some(note)) = (existing.ready, &existing.note) {
+        let hint = "remove the label from the wrong resource, or delete that resource";
+        return ambiguous(path, format!("two resources have this label: {note}"), hint);
     }
     if path.kind != ResourceKind::Machine {
-        return likely(path, "its label; there is nobody to ask".to_owned(), None);
+        return likely(path, "its label; it has no agent to confirm it".to_owned(), None);
     }
-    match asked.answers.get(path) {
-        Some(Answer::Said(word)) => told(desired, path, word, agreed),
-        Some(Answer::NoAgent) => likely(path, "its label; there is no agent on it yet".to_owned(), None),
-        Some(Answer::OtherHostKey(why)) => {
-            let remedy =
-                "if it was reinstalled, remove its line from `known_hosts`; else somebody may be in between";
-            ambiguous(path, why.clone(), remedy)
+    match probes.answers.get(path) {
+        Some(ProbeResult::Identified(identity)) => assess_identity(desired, path, identity, agreed),
+        Some(ProbeResult::NoAgent) => likely(path, "its label; there is no agent on it yet".to_owned(), None),
+        Some(ProbeResult::HostKeyMismatch(why)) => {
+            let hint = "if the machine was reinstalled, remove its line from `known_hosts`; otherwise this may be \
+                 a man-in-the-middle attack";
+            ambiguous(path, why.clone(), hint)
         }
-        Some(Answer::UnknownHostKey(key)) => {
-            let remedy = "compare the fingerprint with the machine's own, and give `--accept-host-keys`";
-            likely(path, format!("its label; its host key {key} is not known"), Some(remedy))
+        Some(ProbeResult::UnknownHostKey(key)) => {
+            let hint = "compare the fingerprint with the machine's own, then pass `--accept-host-keys`";
+            likely(path, format!("its label; its host key {key} is not known"), Some(hint))
         }
-        Some(Answer::Silent(reason)) => likely(path, format!("its label; {reason}"), None),
-        None => likely(path, format!("its label; {}", power(seen)), None),
+        Some(ProbeResult::Unreachable(reason)) => likely(path, format!("its label; {reason}"), None),
+        None => likely(path, format!("its label; {}", unqueried_reason(existing)), None),
     }
 }
 
-fn told(desired: &Desired, path: &ResourcePath, word: &Word, agreed: &BTreeSet<Digest>) -> Finding {
-    let remedy = "look at `/var/lib/castrum/boot.json` there; one of the two belongs to another machine";
-    if word.cluster != desired.cluster {
-        let what = format!("it is labelled as ours, and its agent is in cluster {}", word.cluster);
-        return ambiguous(path, what, remedy);
+fn assess_identity(
+    desired: &Desired,
+    path: &ResourcePath,
+    identity: &ReportedIdentity,
+    agreed: &BTreeSet<Digest>,
+) -> Finding {
+    let hint = "check `/var/lib/castrum/boot.json` on the machine; either that file or the label belongs to another machine";
+    if identity.cluster != desired.cluster {
+        let message =
+            format!("it has this cluster's label, but its agent belongs to cluster {}", identity.cluster);
+        return ambiguous(path, message, hint);
     }
-    if word.node.as_str() != path.name {
-        return ambiguous(path, format!("its label says {}, and its agent {}", path.name, word.node), remedy);
+    if identity.node.as_str() != path.name {
+        return ambiguous(
+            path,
+            format!("its label says {}, but its agent says {}", path.name, identity.node),
+            hint,
+        );
     }
-    if let Some(authority) = word.authority.as_ref().filter(|authority| !agreed.contains(authority)) {
-        let what = format!("its agent trusts the CA {}, and most others do not know it", authority.short());
-        return ambiguous(path, what, "compare `/var/lib/castrum/boot.json` with that of other nodes");
+    if let Some(authority) = identity.authority.as_ref().filter(|authority| !agreed.contains(authority)) {
+        let message =
+            format!("its agent trusts the CA {}, which most other nodes do not know", authority.short());
+        return ambiguous(path, message, "compare `/var/lib/castrum/boot.json` with that of other nodes");
     }
-    let found = format!("its label and its agent, at generation {}", word.generation);
-    Finding { resource: path.clone(), confidence: Confidence::Certain, found, remedy: None }
+    let evidence = format!("its label and its agent, at generation {}", identity.generation);
+    Finding { resource: path.clone(), confidence: Confidence::Certain, evidence, hint: None }
 }
 
-fn power(seen: &ResourceSeen) -> String {
-    let state = seen.machine.as_ref().map(|machine| machine.power);
+fn unqueried_reason(existing: &ObservedResource) -> String {
+    let state = existing.machine.as_ref().map(|machine| machine.power);
     match state {
         Some(PowerState::Off) => "its machine is off".to_owned(),
         Some(PowerState::Paused) => "its machine is paused".to_owned(),
-        _ => seen.note.clone().unwrap_or_else(|| "it could not be asked".to_owned()),
+        _ => existing.note.clone().unwrap_or_else(|| "it could not be queried".to_owned()),
     }
 }
 
-fn surplus(seen: &ResourceSeen) -> Finding {
-    let (resource, confidence) = (seen.path.clone(), Confidence::Surplus);
-    let remedy = Some("`castrum apply` removes what is not declared".to_owned());
-    Finding { resource, confidence, found: "its label; the blueprint does not declare it".to_owned(), remedy }
+fn surplus(existing: &ObservedResource) -> Finding {
+    let (resource, confidence) = (existing.path.clone(), Confidence::Surplus);
+    let hint = Some("`castrum apply` deletes undeclared resources".to_owned());
+    Finding {
+        resource,
+        confidence,
+        evidence: "its label; the blueprint does not declare it".to_owned(),
+        hint,
+    }
 }
 
 fn absent(observed: &Observed, path: &ResourcePath) -> Finding {
-    let (confidence, found, remedy) = if let Some(blind) = observed.blind_to(path) {
-        (Confidence::Unseen, blind.reason.clone(), None)
+    let (confidence, evidence, hint) = if let Some(unobserved) = observed.observation_failure(path) {
+        (Confidence::Unobserved, unobserved.reason.clone(), None)
     } else {
-        let remedy = "`castrum apply` makes what is declared and not there";
-        (Confidence::Missing, "nothing carries its label".to_owned(), Some(remedy.to_owned()))
+        let hint = "`castrum apply` creates missing resources";
+        (Confidence::Missing, "no resource has this label".to_owned(), Some(hint.to_owned()))
     };
-    Finding { resource: path.clone(), confidence, found, remedy }
+    Finding { resource: path.clone(), confidence, evidence, hint }
 }
 
-fn likely(path: &ResourcePath, found: String, remedy: Option<&str>) -> Finding {
+fn likely(path: &ResourcePath, evidence: String, hint: Option<&str>) -> Finding {
     let (resource, confidence) = (path.clone(), Confidence::Likely);
-    Finding { resource, confidence, found, remedy: remedy.map(str::to_owned) }
+    Finding { resource, confidence, evidence, hint: hint.map(str::to_owned) }
 }
 
-fn ambiguous(path: &ResourcePath, found: String, remedy: &str) -> Finding {
+fn ambiguous(path: &ResourcePath, evidence: String, hint: &str) -> Finding {
     let (resource, confidence) = (path.clone(), Confidence::Ambiguous);
-    Finding { resource, confidence, found, remedy: Some(remedy.to_owned()) }
+    Finding { resource, confidence, evidence, hint: Some(hint.to_owned()) }
 }

@@ -11,191 +11,222 @@ use castrum_model::names::{ComponentName, NodeName, Role};
 use castrum_model::status::ComponentStatus;
 
 use crate::cluster::members;
-use crate::cluster::nodes::{Prospect, Prospects, Standing, Standings};
-use crate::cluster::restores::{self, Ready};
+use crate::cluster::nodes::{NodeState, NodeStates, NodeUpdate, NodeUpdates};
+use crate::cluster::restores::{self, RestoreProgress};
 use crate::desired::Desired;
 use crate::draft::{Draft, Wait};
-use crate::observed::Heard;
+use crate::observed::Heartbeat;
 use crate::plan::{Action, NodeList, StepReason, Subject, WaitReason};
-use crate::safety::progress::Hope;
+use crate::safety::progress::ProgressAnalysis;
 
-/// Whether the manifest of a component tells a node to lay down what it has not.
+/// Whether the component's manifest contains a restore that the node has not applied yet.
 pub(crate) fn is_due(manifest: &ComponentManifest, status: Option<&ComponentStatus>) -> bool {
     let restored = status.and_then(|status| status.restored.as_ref());
     manifest.restore.as_ref().is_some_and(|restore| restored != Some(&restore.id))
 }
 
-/// Whether a node is to be given another part in what is restored, beside all others: what it has its part in is gone.
+/// Whether the node must rejoin a component that is being restored. All nodes do so at once, because their
+/// old cluster is gone.
 pub(crate) fn rejoins(desired: &Desired, differing: &[&ComponentName]) -> bool {
-    let refounded = |name: &ComponentName| {
+    let is_rebootstrapped = |name: &ComponentName| {
         desired.renderer.has_membership(name) && desired.state.restores().contains_key(name)
     };
-    differing.iter().any(|name| refounded(name) || restored_below(desired, name).is_some())
+    differing.iter().any(|name| is_rebootstrapped(name) || restored_dependency(desired, name).is_some())
 }
 
-/// Whether a node has become a member of what it is given a part in.
-fn has_joined(prospect: Option<&Prospect<'_>>, standing: &Standing<'_>, name: &ComponentName) -> bool {
-    let given = prospect.is_some_and(|prospect| prospect.given && !prospect.differing.contains(&name));
-    given && restores::is_healthy(standing, name)
+/// Whether the node has its up-to-date manifest and has joined the restored component.
+fn has_joined(update: Option<&NodeUpdate<'_>>, node_state: &NodeState<'_>, name: &ComponentName) -> bool {
+    let published = update.is_some_and(|update| update.published && !update.differing.contains(&name));
+    published && restores::is_healthy(node_state, name)
 }
 
-/// Ends the restores that are laid down everywhere, and says what the others wait for.
+/// Ends the restores that every node has applied, and records waits for the others.
 pub(crate) fn plan(
     draft: &mut Draft<'_>,
-    standings: &Standings<'_>,
-    hope: &Hope<'_>,
-    ready: &Ready,
-    prospects: &Prospects<'_>,
+    node_states: &NodeStates<'_>,
+    outlook: &ProgressAnalysis<'_>,
+    restore_progress: &RestoreProgress,
+    updates: &NodeUpdates<'_>,
 ) {
     for (name, restore) in draft.desired.state.restores() {
-        let has_founder = draft.desired.renderer.has_membership(name);
-        let is_done = |node: &NodeName, standing: &Standing<'_>| {
-            if !has_founder {
-                return restores::has_laid_down(standing, name, restore)
-                    && restores::is_healthy(standing, name);
+        let needs_bootstrap = draft.desired.renderer.has_membership(name);
+        let is_done = |node: &NodeName, node_state: &NodeState<'_>| {
+            if !needs_bootstrap {
+                return restores::has_restored(node_state, name, restore)
+                    && restores::is_healthy(node_state, name);
             }
-            // Who cannot join now is told by the number of the founding to do so later.
-            let late = standing.set_aside || hope.is_stuck(node);
-            !ready.is_closed(name) && (late || has_joined(prospects.get(node), standing, name))
+            // A node that cannot join now will do so later, when it sees the new epoch.
+            let late = node_state.failed || outlook.is_stuck(node);
+            !restore_progress.is_closed(name) && (late || has_joined(updates.get(node), node_state, name))
         };
-        let carriers = standings.iter().filter(|(node, standing)| is_awaited(draft, node, standing, name));
-        let (done, missing): (Vec<_>, Vec<_>) =
-            carriers.map(|(node, standing)| (*node, standing)).partition(|(node, s)| is_done(node, s));
-        let founder =
-            draft.desired.state.bootstrap_nodes().get(name).and_then(|founder| standings.get(founder));
-        let founder_is_away =
-            has_founder && founder.is_none_or(|founder| restores::is_away(draft, founder, name));
-        // Where no machine is there yet, nobody is missing either. Another founder is a change for everybody, and belongs to it.
-        if missing.is_empty() && !done.is_empty() && !founder_is_away {
+        let participants =
+            node_states.iter().filter(|(node, node_state)| must_participate(draft, node, node_state, name));
+        let (done, missing): (Vec<_>, Vec<_>) = participants
+            .map(|(node, node_state)| (*node, node_state))
+            .partition(|(node, s)| is_done(node, s));
+        let bootstrap_node = draft
+            .desired
+            .state
+            .bootstrap_nodes()
+            .get(name)
+            .and_then(|bootstrap_node| node_states.get(bootstrap_node));
+        let bootstrap_node_lost = needs_bootstrap
+            && bootstrap_node.is_none_or(|bootstrap_node| restores::is_excluded(draft, bootstrap_node, name));
+        // With no machines yet, no node is missing either. A new bootstrap node changes every manifest, so it
+        // must be chosen before the restore ends.
+        if missing.is_empty() && !done.is_empty() && !bootstrap_node_lost {
             let action = Action::EndRestore { component: name.clone(), id: restore.id.clone() };
             draft.step(action, StepReason::RestoreComplete);
             continue;
         }
-        let may_come = |(node, standing): &(&NodeName, &Standing<'_>)| {
-            !standing.set_aside && !hope.is_hopeless(name, node) && !hope.is_stuck(node)
+        let can_finish = |(node, node_state): &(&NodeName, &NodeState<'_>)| {
+            !node_state.failed && !outlook.is_component_stalled(name, node) && !outlook.is_stuck(node)
         };
-        let hope = missing.iter().any(may_come);
-        let (waits_for, last_seen) = awaited(draft.desired, standings, name, ready, &missing);
+        let outlook = missing.iter().any(can_finish);
+        let (waits_for, last_seen) =
+            wait_reason(draft.desired, node_states, name, restore_progress, &missing);
         let subject = Subject::Restore { component: name.clone() };
         let since = draft.observed.taken_at;
-        draft.wait_in_hope(Wait { subject, waits_for, last_seen, since, node: None }, hope);
+        draft.wait_or_stall(Wait { subject, waits_for, last_seen, since, node: None }, outlook);
     }
 }
 
-/// Whether a node has to have its part in a component before the restore of that is over. Who has no machine gets another one,
-/// which holds nothing from before; a master that is no member is let in afterwards.
-fn is_awaited(draft: &Draft<'_>, node: &NodeName, standing: &Standing<'_>, name: &ComponentName) -> bool {
+/// Whether the restore must wait for this node. A node without a machine gets a new, empty one, and a master
+/// that is not a member is added afterwards.
+fn must_participate(
+    draft: &Draft<'_>,
+    node: &NodeName,
+    node_state: &NodeState<'_>,
+    name: &ComponentName,
+) -> bool {
     let desired = draft.desired;
     let is_member = || {
-        let charter = members::charter(desired, name);
-        charter.is_none_or(|charter| charter.seats.contains_key(node))
+        let member_list = members::member_list(desired, name);
+        member_list.is_none_or(|member_list| member_list.members.contains_key(node))
     };
-    desired.renderer.roles(name).contains(&standing.node.role)
-        && (standing.node.role != Role::Master || is_member())
-        && !restores::is_gone(draft, standing)
+    desired.renderer.roles(name).contains(&node_state.node.role)
+        && (node_state.node.role != Role::Master || is_member())
+        && !restores::is_gone(draft, node_state)
 }
 
-/// What a restore waits for, and what was last seen of that.
-fn awaited(
+/// The reason that a restore waits, and the last observation.
+fn wait_reason(
     desired: &Desired,
-    standings: &Standings<'_>,
+    node_states: &NodeStates<'_>,
     name: &ComponentName,
-    ready: &Ready,
-    missing: &[(&NodeName, &Standing<'_>)],
+    restore_progress: &RestoreProgress,
+    missing: &[(&NodeName, &NodeState<'_>)],
 ) -> (WaitReason, String) {
     let component = name.clone();
     let backup = || format!("the backup `{}`", desired.state.restores()[name].backup);
-    if ready.get(name).is_none() {
-        let seen = format!("{} is on no master yet, and nothing was changed", backup());
-        return (WaitReason::RestoreSnapshot { component }, seen);
+    if restore_progress.get(name).is_none() {
+        let detail = format!("{} is not on any master yet, and nothing has been changed", backup());
+        return (WaitReason::RestoreSnapshot { component }, detail);
     }
-    let nodes = NodeList::of(missing.iter().map(|(node, _)| *node));
+    let nodes = NodeList::new(missing.iter().map(|(node, _)| *node));
     if !desired.renderer.has_membership(name) {
         return (
             WaitReason::RestoreOnNodes { component, nodes },
-            format!("{} is not laid down there", backup()),
+            format!("{} is not restored there yet", backup()),
         );
     }
-    if !ready.is_closed(name) {
-        return (WaitReason::RestoreJoin { component, nodes }, format!("it is founded from {}", backup()));
+    if !restore_progress.is_closed(name) {
+        return (
+            WaitReason::RestoreJoin { component, nodes },
+            format!("the component was bootstrapped from {}", backup()),
+        );
     }
-    let all_else = "everybody else has what there was until then";
-    let Some(founder) = desired.state.bootstrap_nodes().get(name) else {
+    let others_unchanged = "all other nodes keep their current data until then";
+    let Some(bootstrap_node) = desired.state.bootstrap_nodes().get(name) else {
         return (
             WaitReason::RestoreBootstrapNode { component },
-            format!("nobody was chosen yet; {all_else}"),
+            format!("no bootstrap node has been chosen yet; {others_unchanged}"),
         );
     };
-    let note = standings.get(founder).and_then(|standing| restores::held(standing.heard, name)?.note.clone());
-    let seen = note.unwrap_or_else(|| format!("{} is not laid down there", backup()));
-    (WaitReason::RestoreBootstrap { component, node: founder.clone() }, format!("{seen}; {all_else}"))
+    let note = node_states
+        .get(bootstrap_node)
+        .and_then(|node_state| restores::component_status(node_state.heartbeat, name)?.note.clone());
+    let detail = note.unwrap_or_else(|| format!("{} is not restored there yet", backup()));
+    (
+        WaitReason::RestoreBootstrap { component, node: bootstrap_node.clone() },
+        format!("{detail}; {others_unchanged}"),
+    )
 }
 
-/// Goes on without the founders that are away.
-pub(crate) fn follow_founders(draft: &mut Draft<'_>, standings: &Standings<'_>) {
+/// Replaces the lost bootstrap node of each restore, or restarts the restore if no majority has joined.
+pub(crate) fn replace_lost_bootstrap_nodes(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     let desired = draft.desired;
     for (name, restore) in desired.state.restores() {
-        let Some((founder, standing)) =
-            desired.state.bootstrap_nodes().get(name).and_then(|f| standings.get_key_value(f))
+        let Some((bootstrap_node, node_state)) =
+            desired.state.bootstrap_nodes().get(name).and_then(|f| node_states.get_key_value(f))
         else {
             continue;
         };
-        if !restores::is_away(draft, standing, name) {
+        if !restores::is_excluded(draft, node_state, name) {
             continue;
         }
-        let others = || standings.iter().filter(|(node, s)| s.node.role == Role::Master && *node != founder);
-        let masters = || others().filter(|(_, s)| restores::has_part(desired, last_word(s), name));
-        let there = masters().filter(|(_, s)| !restores::is_away(draft, s, name));
+        let others =
+            || node_states.iter().filter(|(node, s)| s.node.role == Role::Master && *node != bootstrap_node);
+        let masters =
+            || others().filter(|(_, s)| restores::has_joined_restored(desired, last_heartbeat(s), name));
+        let available = masters().filter(|(_, s)| !restores::is_excluded(draft, s, name));
         let component = name.clone();
-        if there.clone().count() * 2 > masters().count() + 1 {
-            // They may have to agree on a leader first.
-            if let Some((other, _)) = there.clone().find(|(_, s)| restores::is_healthy(s, name)) {
-                let (node, instead_of) = ((*other).clone(), Some((*founder).clone()));
-                let reason = StepReason::BootstrapNodeLost { former: (*founder).clone(), node: node.clone() };
-                draft.step(Action::Found { component, node, instead_of }, reason);
+        if available.clone().count() * 2 > masters().count() + 1 {
+            // The members may have to elect a leader first.
+            if let Some((other, _)) = available.clone().find(|(_, s)| restores::is_healthy(s, name)) {
+                let (node, replaces) = ((*other).clone(), Some((*bootstrap_node).clone()));
+                let reason =
+                    StepReason::BootstrapNodeLost { former: (*bootstrap_node).clone(), node: node.clone() };
+                draft.step(Action::SetBootstrapNode { component, node, replaces }, reason);
             }
-        } else if others().any(|(_, s)| s.heard.is_some() && !s.set_aside) {
-            let action = Action::RestoreAgain { component, id: restore.id.clone() };
-            let reason = StepReason::RestoreWithoutMajority { former: (*founder).clone() };
+        } else if others().any(|(_, s)| s.heartbeat.is_some() && !s.failed) {
+            let action = Action::RestartRestore { component, id: restore.id.clone() };
+            let reason = StepReason::RestoreWithoutMajority { former: (*bootstrap_node).clone() };
             draft.step(action, reason);
         }
     }
 }
 
-/// The same for what is founded within something that is restored, as a network is: a backup may not have it, and its founder brings
-/// it back.
-pub(crate) fn follow_founders_within(draft: &mut Draft<'_>, standings: &Standings<'_>) {
+/// Replaces the lost bootstrap node of a component that lives inside a restored one, such as an overlay
+/// network. The backup may not contain it, so its bootstrap node must re-create it.
+pub(crate) fn replace_lost_dependent_bootstrap_nodes(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     let desired = draft.desired;
-    for (name, founder) in desired.state.bootstrap_nodes() {
-        let Some(below) = restored_below(desired, name) else { continue };
-        if standings.get(founder).is_some_and(|standing| !restores::is_away(draft, standing, below)) {
+    for (name, bootstrap_node) in desired.state.bootstrap_nodes() {
+        let Some(below) = restored_dependency(desired, name) else { continue };
+        if node_states
+            .get(bootstrap_node)
+            .is_some_and(|node_state| !restores::is_excluded(draft, node_state, below))
+        {
             continue;
         }
-        let able = |s: &Standing<'_>| {
-            let there = s.node.role == Role::Master && !restores::is_away(draft, s, below);
-            there && restores::has_part(desired, s.heard, below) && restores::is_healthy(s, below)
+        let is_eligible = |s: &NodeState<'_>| {
+            let is_available = s.node.role == Role::Master && !restores::is_excluded(draft, s, below);
+            is_available
+                && restores::has_joined_restored(desired, s.heartbeat, below)
+                && restores::is_healthy(s, below)
         };
-        if let Some((other, _)) = standings.iter().find(|(_, s)| able(s)) {
+        if let Some((other, _)) = node_states.iter().find(|(_, s)| is_eligible(s)) {
             let reason = StepReason::DependentBootstrapNodeLost {
-                former: founder.clone(),
+                former: bootstrap_node.clone(),
                 node: (*other).clone(),
                 component: below.clone(),
             };
-            let (component, node, instead_of) = (name.clone(), (*other).clone(), Some(founder.clone()));
-            draft.step(Action::Found { component, node, instead_of }, reason);
+            let (component, node, replaces) = (name.clone(), (*other).clone(), Some(bootstrap_node.clone()));
+            draft.step(Action::SetBootstrapNode { component, node, replaces }, reason);
         }
     }
 }
 
-/// What is founded from a backup, and has `name` founded within it.
-fn restored_below<'a>(desired: &'a Desired, name: &ComponentName) -> Option<&'a ComponentName> {
+/// The dependency of `name` that is being bootstrapped from a backup, if `name` is bootstrapped inside it.
+fn restored_dependency<'a>(desired: &'a Desired, name: &ComponentName) -> Option<&'a ComponentName> {
     let renderer = &desired.renderer;
-    let restored =
-        |of: &&ComponentName| renderer.has_membership(of) && desired.state.restores().contains_key(*of);
+    let restored = |required: &&ComponentName| {
+        renderer.has_membership(required) && desired.state.restores().contains_key(*required)
+    };
     renderer.requires(name).iter().find(restored).filter(|_| renderer.has_membership(name))
 }
 
-/// What a node has said last, however long ago.
-fn last_word<'a>(standing: &Standing<'a>) -> Option<&'a Heard> {
-    standing.seen?.heard.as_ref()
+/// The node's last heartbeat, however old.
+fn last_heartbeat<'a>(node_state: &NodeState<'a>) -> Option<&'a Heartbeat> {
+    node_state.observed?.heartbeat.as_ref()
 }

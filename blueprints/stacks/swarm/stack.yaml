@@ -1,11 +1,11 @@
-# The platform: a quorum store, containers in Docker's swarm mode, metrics, a way in for people and one for everybody.
-# Every path below is proven by extraction alone; no package script runs on a node.
+# The default stack: etcd, Docker in swarm mode, metrics, an admin router and a public edge proxy.
+# Packages are only extracted. No package script runs on a node.
 apiVersion: castrum.stack/v1
 name: swarm
 version: 1.0.0
 description: etcd, Docker Engine in swarm mode, Prometheus, an admin router and an edge proxy, all from Debian packages.
 
-# What every node's operating system brings: Debian's required packages and those that systemd and cloud-init need.
+# Packages that every node's OS provides: Debian's required packages and the dependencies of systemd and cloud-init.
 provided:
   - adduser
   - base-files
@@ -52,61 +52,61 @@ components:
     quorum: true
     source:
       deb:
-        # The client is what takes and restores snapshots.
+        # The client takes and restores snapshots.
         packages: [etcd-client, etcd-server]
         keep: [usr/bin/etcd, usr/bin/etcdctl]
     account: castrum-etcd
-    folders:
+    directories:
       - {path: /var/lib/castrum/etcd, mode: "0700"}
     ports:
-      - {number: 2379, protocol: tcp, from: masters, purpose: clients of the quorum store}
-      - {number: 2380, protocol: tcp, from: masters, purpose: members of the quorum store}
-    demands: {cpus: 0.2, memoryMiB: 256, diskMiB: 2048}
+      - {number: 2379, protocol: tcp, from: masters, purpose: etcd clients}
+      - {number: 2380, protocol: tcp, from: masters, purpose: etcd peers}
+    requirements: {cpus: 0.2, memoryMiB: 256, diskMiB: 2048}
     settings:
       quotaBytes:
-        description: How large the store may grow before it refuses writes.
+        description: Maximum database size in bytes. etcd refuses writes beyond this size.
         type: integer
         min: 1048576
         default: 2147483648
     config:
       etcd.env: etcd/etcd.env.hbs
-    # Who the members were when a member began is read when there is no data yet, and never after.
-    first:
+    # The initial member list. etcd reads this file only while it has no data.
+    bootstrapConfig:
       initial.env: etcd/initial.env.hbs
     unit: etcd/unit.service.hbs
     members:
-      admit: etcd/admit.sh.hbs
+      add: etcd/add-member.sh.hbs
       promote: etcd/promote.sh.hbs
-      expel: etcd/expel.sh.hbs
+      remove: etcd/remove-member.sh.hbs
     checks:
       - name: quorum
-        description: This member answers a read that needs a majority of the members.
-        # A store that is full answers reads: what it is full of is no reason to stop what stands on it.
+        description: This member serves a linearizable read, which requires quorum.
+        # NOSPACE is ignored: a full etcd still serves reads, so dependent components can keep running.
         assert:
           http: {url: "https://127.0.0.1:2379/health?exclude=NOSPACE", pointer: /health, equals: "true"}
-      # That a member which was changed has caught up is told by the check above: its read is answered only by who knows
-      # all that a majority had written before.
+      # The `quorum` check also shows that a restarted member has caught up: a linearizable read succeeds only after the
+      # member has applied all committed writes.
       - name: members
-        description: Every member of the store has started.
-        forChanges: true
+        description: Every etcd member has started.
+        upgradeGate: true
         every: 5
         assert:
           http: {url: "https://127.0.0.1:2379/v3/cluster/member/list", body: {}, pointer: /members, each: /name}
       - name: leader
-        description: This member follows a leader, or leads.
-        forChanges: true
+        description: This member has a leader or is the leader.
+        upgradeGate: true
         every: 5
         assert:
           http: {url: "https://127.0.0.1:2379/v3/maintenance/status", body: {}, pointer: /leader, leads: /header/member_id}
       - name: alarms
         description: No member has raised an alarm.
-        forChanges: true
+        upgradeGate: true
         every: 5
         assert:
           http: {url: "https://127.0.0.1:2379/v3/maintenance/alarm", body: {action: GET}, pointer: /alarms, absent: true}
     backup:
       engine: etcd-server
-      take: etcd/take.sh.hbs
+      snapshot: etcd/snapshot.sh.hbs
       verify: etcd/verify.sh.hbs
       restore: etcd/restore.sh.hbs
     changes:
@@ -114,7 +114,7 @@ components:
         package: etcd-server
         forward: minor
         back: patch
-        reason: A member reads what the minor version before has written, and none after that; once all members run the newer, none of the older is let in.
+        reason: etcd upgrades one minor version at a time and cannot read data of a newer one. Once all members are upgraded, older versions cannot join.
 
   containerd:
     category: container-runtimes
@@ -123,7 +123,7 @@ components:
     source:
       deb:
         packages: [containerd, runc]
-        # Later releases build them for a C library that nodes do not have.
+        # Newer Debian releases build these packages against a C library that the nodes do not have.
         native: [runc]
         keep:
           - usr/bin/containerd
@@ -131,9 +131,9 @@ components:
           - usr/bin/ctr
           - usr/sbin/runc
           - usr/lib/x86_64-linux-gnu
-    folders:
+    directories:
       - {path: /var/lib/castrum/containerd, mode: "0711"}
-    demands:
+    requirements:
       cpus: 0.1
       memoryMiB: 128
       diskMiB: 1024
@@ -143,14 +143,14 @@ components:
     unit: containerd/unit.service.hbs
     checks:
       - name: answers
-        description: It answers on its socket.
+        description: containerd responds on its socket.
         assert:
           exec: ["{{store}}/usr/bin/ctr", --address, /run/castrum/containerd/containerd.sock, version]
         every: 30
 
   docker:
     category: container-runtimes
-    description: The engine that people and the swarm speak to.
+    description: Docker Engine, used by operators and by the swarm.
     roles: [master, agent, public-agent]
     requires: [containerd]
     source:
@@ -169,19 +169,19 @@ components:
           - usr/sbin/dockerd
           - usr/sbin/xtables-nft-multi
           - usr/lib/x86_64-linux-gnu
-    # Who is in this account's group may use the engine's socket.
+    # Members of this account's group may use Docker's socket.
     account: castrum-docker
-    folders:
+    directories:
       - {path: /var/lib/castrum/docker, owner: root, mode: "0711"}
-    demands:
+    requirements:
       cpus: 0.1
       memoryMiB: 192
       diskMiB: 512
       kernel: ["module:bridge", "module:veth", "module:nf_tables", "module:nf_nat"]
-      # Many a program asks for both of its own host when it starts, and hangs where nobody answers. Nodes find each other by
-      # address, so no name of another one is asked for.
+      # Many applications look up their own host name and address at startup, and hang if DNS does not respond. Nodes
+      # reach each other by address, so the names of other nodes need not resolve.
       names: [host-name, address]
-      # Another containerd is no conflict: ours has its own socket and directories.
+      # Another containerd does not conflict, because this stack uses its own socket and directories.
       conflicts:
         - software: Docker
           signs:
@@ -196,12 +196,12 @@ components:
             and delete its bridges (`ip link delete docker0`)
     settings:
       bridge:
-        description: The address and range of the engine's own bridge on each node.
+        description: The address and prefix length of Docker's default bridge on each node.
         type: hostCidr
         containerRange: true
         default: 172.26.0.1/24
       addressPool:
-        description: The range that other networks local to one node are cut from.
+        description: The address pool for other node-local Docker networks.
         type: cidr
         maxPrefix: 24
         containerRange: true
@@ -216,7 +216,7 @@ components:
     unit: docker/unit.service.hbs
     checks:
       - name: engine
-        description: The engine answers and keeps its layers on a file system that can hold them.
+        description: Docker responds and uses the overlay2 storage driver.
         assert:
           http: {socket: /run/docker.sock, url: "http://docker/info", pointer: /Driver, equals: overlay2}
       # Like every check, it also runs after each restart of the engine or of containerd.
@@ -232,27 +232,27 @@ components:
         package: docker.io
         forward: any
         back: patch
-        reason: What an engine writes of the swarm is not said to be read by an older one.
+        reason: Docker does not guarantee that an older version can read the swarm state of a newer one.
 
   swarm:
     category: container-orchestration
-    description: Every engine in one swarm; masters manage it and take no workload, agents work.
+    description: Joins all Docker engines into one swarm. Masters are managers and run no workloads; agents are workers.
     roles: [master, agent, public-agent]
     requires: [docker, etcd]
     ports:
-      - {number: 2377, protocol: tcp, from: cluster, purpose: managers of the swarm}
+      - {number: 2377, protocol: tcp, from: cluster, purpose: swarm management}
       - {number: 7946, protocol: tcp, from: cluster, purpose: gossip between engines}
       - {number: 7946, protocol: udp, from: cluster, purpose: gossip between engines}
-      - {number: 4789, protocol: udp, from: cluster, purpose: traffic of overlay networks}
-    demands:
+      - {number: 4789, protocol: udp, from: cluster, purpose: overlay network traffic}
+    requirements:
       cpus: 0.1
       memoryMiB: 64
       kernel: ["module:vxlan"]
-      # Packets of overlay networks have 1450 bytes, and travel with 50 more.
+      # Overlay networks use an MTU of 1450 bytes, and VXLAN adds 50.
       mtu: 1500
     settings:
       addressPool:
-        description: The range that further overlay networks are cut from.
+        description: The address pool for additional overlay networks.
         type: cidr
         maxPrefix: 24
         containerRange: true
@@ -260,7 +260,7 @@ components:
     membership:
       member:
         http: {socket: /run/docker.sock, url: "http://docker/info", pointer: /Swarm/LocalNodeState, equals: active}
-      found:
+      bootstrap:
         - socket: /run/docker.sock
           url: http://docker/swarm/init
           method: POST
@@ -273,10 +273,11 @@ components:
             Availability: drain
             Spec:
               CAConfig:
-                # Ten years in nanoseconds, for clusters that are switched off for long. Who is removed is refused whatever its
-                # certificate says.
+                # Ten years in nanoseconds, for clusters that stay powered off for a long time. A removed node is
+                # rejected even if its certificate is still valid.
                 NodeCertExpiry: 315360000000000000
-                # The founder has its own before this is read, for 90 days: another CA gives it the next at once.
+                # The bootstrap node gets a 90-day certificate before this setting applies. Rotating the CA reissues
+                # that certificate immediately.
                 ForceRotate: 1
       join:
         - socket: /run/docker.sock
@@ -286,26 +287,26 @@ components:
             ListenAddr: "{{node.address}}:2377"
             AdvertiseAddr: "{{node.address}}"
             DataPathAddr: "{{node.address}}"
-            RemoteAddrs: ["${fact:address}:2377"]
-            JoinToken: '${fact:{{#if (eq node.role "master")}}manager{{else}}worker{{/if}}-token}'
+            RemoteAddrs: ["${output:address}:2377"]
+            JoinToken: '${output:{{#if (eq node.role "master")}}manager{{else}}worker{{/if}}-token}'
             Availability: '{{#if (eq node.role "master")}}drain{{else}}active{{/if}}'
       leave:
         - socket: /run/docker.sock
           url: http://docker/swarm/leave?force=true
           method: POST
-          # 503: it is in none.
+          # 503: the node is not in a swarm.
           accept: [200, 503]
     members:
-      expel: swarm/expel.sh.hbs
-    # A swarm that there is goes on as it was founded.
-    changes: {founding: live}
-    # Services, networks, secrets and configs; volumes and images are none of the swarm's.
+      remove: swarm/remove-member.sh.hbs
+    # Changing the bootstrap calls does not affect an existing swarm.
+    changes: {bootstrap: live}
+    # Backs up services, networks, secrets and configs. Volumes and images are not part of the swarm state.
     backup:
       engine: docker.io
-      take: swarm/take.sh.hbs
+      snapshot: swarm/snapshot.sh.hbs
       verify: swarm/verify.sh.hbs
       restore: swarm/restore.sh.hbs
-    facts:
+    outputs:
       address:
         call: {socket: /run/docker.sock, url: "http://docker/info"}
         pointer: /Swarm/NodeAddr
@@ -319,7 +320,7 @@ components:
         pointer: /JoinTokens/Worker
         roles: [agent, public-agent]
     availability:
-      # The engine's own label: after a machine was replaced there may be members that are not there any more.
+      # Selects swarm nodes by engine label. After a machine replacement, the result may include stale nodes.
       members:
         call:
           socket: /run/docker.sock
@@ -345,9 +346,9 @@ components:
         own: {socket: /run/docker.sock, url: "http://docker/info"}
         ownId: /Swarm/NodeID
     checks:
-      # Of two that fail the first is told, and this one says why.
+      # This check is listed first because only the first failure is reported, and this one includes the cause.
       - name: session
-        description: The engine has no trouble with its managers.
+        description: Docker reports no error in its session with the swarm managers.
         assert:
           http: {socket: /run/docker.sock, url: "http://docker/info", pointer: /Swarm/Error, equals: ""}
       - name: member
@@ -360,10 +361,10 @@ components:
           http:
             socket: /run/docker.sock
             url: 'http://docker/{{#if (eq node.role "master")}}nodes{{else}}info{{/if}}'
-      # Who answers this has a leader to ask.
+      # Only a manager that has a leader responds to this request.
       - name: reachable
-        description: Every manager of the swarm is reachable for their leader.
-        forChanges: true
+        description: The swarm leader can reach every manager.
+        upgradeGate: true
         roles: [master]
         every: 5
         assert:
@@ -371,8 +372,8 @@ components:
             socket: /run/docker.sock
             url: "http://docker/nodes?filters=%7B%22role%22%3A%5B%22manager%22%5D%7D"
             pointer: ""
-            # Who has a vote. An engine asks anew for its first certificate after 5 s, and each time is a manager on the list that
-            # never comes (swarmkit, `ca.RequestAndSaveNewCertificates`).
+            # Only Raft members count. A joining engine repeats its first certificate request after 5 s, and each
+            # attempt lists a manager that never joins (swarmkit, `ca.RequestAndSaveNewCertificates`).
             having: /ManagerStatus
             each: /ManagerStatus/Reachability
             equals: reachable
@@ -386,7 +387,7 @@ components:
     requires: [swarm]
     settings:
       subnet:
-        description: The range of the network.
+        description: The subnet of the overlay network.
         type: cidr
         maxPrefix: 28
         containerRange: true
@@ -394,11 +395,11 @@ components:
     membership:
       member:
         http: {socket: /run/docker.sock, url: "http://docker/networks/castrum", pointer: /Driver, equals: overlay}
-      found:
+      bootstrap:
         - socket: /run/docker.sock
           url: http://docker/networks/create
           method: POST
-          # 409: it was made before.
+          # 409: the network already exists.
           accept: [201, 409]
           body:
             Name: castrum
@@ -411,13 +412,13 @@ components:
       join: []
     checks:
       - name: network
-        description: The swarm knows the network.
+        description: The overlay network exists in the swarm.
         assert:
           http: {socket: /run/docker.sock, url: "http://docker/networks/castrum", pointer: /Driver, equals: overlay}
 
   node-exporter:
     category: logging-and-metrics
-    description: Measures the machine.
+    description: Exports machine metrics.
     roles: [master, agent, public-agent]
     source:
       deb:
@@ -425,21 +426,21 @@ components:
         keep: [usr/bin/prometheus-node-exporter]
     account: castrum-node-exporter
     ports:
-      - {number: 9100, protocol: tcp, from: masters, purpose: measurements of the machine}
-    demands: {cpus: 0.05, memoryMiB: 32}
+      - {number: 9100, protocol: tcp, from: masters, purpose: machine metrics}
+    requirements: {cpus: 0.05, memoryMiB: 32}
     config:
       web.yaml: node-exporter/web.yaml.hbs
     unit: node-exporter/unit.service.hbs
     checks:
       - name: measures
-        description: It answers with measurements, to certificates of the cluster only.
+        description: The exporter serves metrics over mutual TLS.
         assert:
           http: {url: "https://{{node.address}}:9100/metrics", status: 200}
         every: 30
 
   prometheus:
     category: logging-and-metrics
-    description: Keeps the metrics of all nodes, on each master by itself.
+    description: Collects and stores the metrics of all nodes. Each master runs an independent instance.
     roles: [master]
     requires: [node-exporter]
     source:
@@ -458,21 +459,21 @@ components:
           - libjs-rickshaw
         keep: [usr/bin/prometheus]
     account: castrum-prometheus
-    folders:
+    directories:
       - {path: /var/lib/castrum/prometheus, mode: "0700"}
     ports:
       - {number: 9090, protocol: tcp, from: node, purpose: queries}
-    demands: {cpus: 0.2, memoryMiB: 384, diskMiB: 1024}
+    requirements: {cpus: 0.2, memoryMiB: 384, diskMiB: 1024}
     settings:
       scrapeSeconds:
-        description: Seconds between two measurements.
+        description: The scrape interval in seconds.
         type: integer
         min: 1
         # The check `collects` needs a first sample within the default `timeouts.ready`.
         max: 120
         default: 5
       retention:
-        description: How long measurements are kept.
+        description: How long metrics are retained.
         type: duration
         default: 7d
     config:
@@ -481,15 +482,15 @@ components:
     unit: prometheus/unit.service.hbs
     checks:
       - name: collects
-        description: It has just collected the measurements of its own machine.
+        description: The last scrape of this node succeeded.
         assert:
           http:
             url: "http://127.0.0.1:9090/prometheus/api/v1/query?query=up%7Bjob%3D%22node%22%2Cnode%3D%22{{node.name}}%22%7D"
             pointer: /data/result/0/value/1
             equals: "1"
-      # It goes on with the one before, where it does not understand the next; at its start it does not come up then.
+      # After a failed reload, Prometheus keeps running with the old configuration, but would fail at its next start.
       - name: config
-        description: It has read its config the last time that it was told to.
+        description: The last configuration reload succeeded.
         assert:
           http:
             url: "http://127.0.0.1:9090/prometheus/api/v1/query?query=min(prometheus_config_last_reload_successful%20or%20vector(1))"
@@ -497,11 +498,11 @@ components:
             equals: "1"
     changes:
       settings:
-        retention: {undo: irreversible, reason: its process is started with it; measurements that are older are deleted}
+        retention: {undo: irreversible, reason: Prometheus restarts with the new value and deletes older metrics}
 
   router:
     category: networking
-    description: The way in for masters and for people with an admin certificate; serves the APIs and a status page.
+    description: Serves the cluster's APIs and a status page to masters and to operators with an admin certificate.
     roles: [master]
     requires: [docker, etcd]
     source:
@@ -510,42 +511,42 @@ components:
         without: [libnss3-tools]
         keep: [usr/bin/caddy]
     account: castrum-router
-    folders:
+    directories:
       - {path: /var/lib/castrum/router, mode: "0700"}
     ports:
       - {number: 8443, protocol: tcp, from: outside, purpose: "APIs and status page, with mutual TLS"}
-    demands: {cpus: 0.1, memoryMiB: 64}
+    requirements: {cpus: 0.1, memoryMiB: 64}
     config:
       Caddyfile: router/Caddyfile.hbs
       index.html: router/index.html.hbs
     unit: router/unit.service.hbs
     checks:
       - name: answers
-        description: It answers to certificates of the cluster.
+        description: The router responds over mutual TLS.
         assert:
           http: {url: "https://127.0.0.1:8443/health", pointer: /status, equals: ok}
       - name: forwards
-        description: It reaches the quorum store and answers for it.
+        description: The router proxies requests to etcd.
         assert:
           http: {url: "https://127.0.0.1:8443/etcd/health?exclude=NOSPACE", pointer: /health, equals: "true"}
       - name: engine
-        description: It reaches the engine.
+        description: The router proxies requests to Docker.
         assert:
           http: {url: "https://127.0.0.1:8443/docker/_ping", status: 200}
 
   edge:
     category: networking
-    description: Lets the outside reach services by the first label of the host name, through their address records.
+    description: Routes external HTTP requests to the swarm service named by the first label of the host name.
     roles: [public-agent]
     requires: [overlay, swarm]
     source:
       deb: *caddy
     ports:
-      - {number: 80, protocol: tcp, from: outside, purpose: services for everybody}
-    demands: {cpus: 0.1, memoryMiB: 64}
+      - {number: 80, protocol: tcp, from: outside, purpose: public HTTP traffic}
+    requirements: {cpus: 0.1, memoryMiB: 64}
     settings:
       servicePort:
-        description: The port on which services are asked.
+        description: The service port that the proxy forwards requests to.
         type: port
         default: 8080
     config:
@@ -553,6 +554,6 @@ components:
     unit: edge/unit.service.hbs
     checks:
       - name: answers
-        description: It answers on the port for everybody.
+        description: The proxy responds on its public port.
         assert:
           http: {url: "http://{{node.address}}/.castrum/edge", pointer: /status, equals: ok}

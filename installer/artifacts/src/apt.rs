@@ -1,7 +1,8 @@
-//! Runs apt as this machine has it set up, and puts its complaints into words that name a remedy.
+//! Runs apt with the local machine's configuration and turns its output into typed errors.
 //!
-//! Sources, keys, preferences and proxies are the machine's own. What is installed on it is not looked at: apt gets an
-//! empty status file, so that every machine with the same lists resolves the same packages.
+//! Sources, keys, preferences and proxies come from the local machine, but its installed packages are
+//! ignored. Apt gets an empty status file, so every machine with the same package lists resolves the same
+//! packages.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -11,47 +12,47 @@ use tokio::process::Command;
 
 use super::{ArtifactError, Cache};
 
-/// How apt is called.
+/// Runs apt commands with extra configuration options.
 #[derive(Debug, Clone, Default)]
 pub struct Apt {
     options: Vec<String>,
 }
 
 impl Apt {
-    /// With one more of apt's configuration items, as in `Dir::Etc::sourcelist`.
+    /// Adds an apt configuration item, such as `Dir::Etc::sourcelist`.
     #[must_use]
     pub fn with_option(mut self, item: &str, value: &str) -> Self {
         self.options.push(format!("{item}={value}"));
         self
     }
 
-    /// What `apt-get --print-uris install` has to say about `packages`.
+    /// Returns the output of `apt-get --print-uris install` for `packages`.
     pub(crate) async fn solve(&self, cache: &Cache, packages: &[String]) -> Result<String, ArtifactError> {
         let mut args = vec!["-qq", "-y", "--no-install-recommends", "--print-uris", "install", "--"];
         args.extend(packages.iter().map(String::as_str));
         self.run(cache, "apt-get", &args, None).await
     }
 
-    /// The paragraphs of the package lists for these exact packages.
+    /// Returns the control paragraphs that `apt-cache show` prints for these exact package versions.
     pub(crate) async fn show(&self, cache: &Cache, specs: &[String]) -> Result<String, ArtifactError> {
         let mut args = vec!["show", "--"];
         args.extend(specs.iter().map(String::as_str));
         self.run(cache, "apt-cache", &args, None).await
     }
 
-    /// Downloads these exact packages into `folder`; apt checks them against its signed lists.
+    /// Downloads these exact package versions into `dir`. Apt verifies them against its signed lists.
     pub(crate) async fn download(
         &self,
         cache: &Cache,
         specs: &[String],
-        folder: &Path,
+        dir: &Path,
     ) -> Result<(), ArtifactError> {
         let mut args = vec!["-qq", "download", "--"];
         args.extend(specs.iter().map(String::as_str));
-        self.run(cache, "apt-get", &args, Some(folder)).await.map(drop)
+        self.run(cache, "apt-get", &args, Some(dir)).await.map(drop)
     }
 
-    /// Downloads `url` with apt's transports, so that its proxy and certificate settings hold here too.
+    /// Downloads `url` with apt's transports, so that apt's proxy and certificate settings apply.
     pub(crate) async fn download_url(
         &self,
         cache: &Cache,
@@ -63,14 +64,14 @@ impl Apt {
         self.run(cache, "/usr/lib/apt/apt-helper", &args, None).await.map(drop)
     }
 
-    /// Fetches the lists of all sources; a list that is missing is an error.
+    /// Runs `apt-get update`. Fails if the package list of any source is missing.
     pub(crate) async fn update(&self, cache: &Cache) -> Result<(), ArtifactError> {
         let args = ["-qq", "-o", "APT::Update::Error-Mode=any", "update"];
         self.run(cache, "apt-get", &args, None).await.map(drop)
     }
 
-    /// What one of apt's programs says of its configuration.
-    pub(crate) async fn ask(
+    /// Runs an apt tool such as `apt-config` and returns its stdout.
+    pub(crate) async fn query(
         &self,
         cache: &Cache,
         program: &str,
@@ -84,19 +85,19 @@ impl Apt {
         cache: &Cache,
         program: &str,
         args: &[&str],
-        folder: Option<&Path>,
+        dir: Option<&Path>,
     ) -> Result<String, ArtifactError> {
-        let output = self.spawn(cache, program, args, folder).await?;
+        let output = self.spawn(cache, program, args, dir).await?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let said = [output.stdout, output.stderr].concat();
+        let apt_output = [output.stdout, output.stderr].concat();
         let packages = args.iter().skip_while(|&&arg| arg != "--").skip(1).copied().collect::<Vec<_>>();
         let command = program.rsplit('/').next().unwrap_or(program);
-        let error = classify(command, &packages.join(" "), &String::from_utf8_lossy(&said));
+        let error = classify(command, &packages.join(" "), &String::from_utf8_lossy(&apt_output));
         let unknown = matches!(error, ArtifactError::UnknownPackage { .. });
         if unknown && !self.has_lists(cache).await? {
-            return Err(ArtifactError::NoLists);
+            return Err(ArtifactError::NoPackageLists);
         }
         Err(error)
     }
@@ -112,9 +113,9 @@ impl Apt {
         cache: &Cache,
         program: &str,
         args: &[&str],
-        folder: Option<&Path>,
+        dir: Option<&Path>,
     ) -> Result<Output, ArtifactError> {
-        let scratch = cache.apt_folder()?;
+        let scratch = cache.apt_dir()?;
         let mut command = Command::new(program);
         for (item, file) in [
             ("Dir::State::status", "status"),
@@ -127,21 +128,21 @@ impl Apt {
             option.push(scratch.join(file));
             command.arg("-o").arg(option);
         }
-        // Nothing is installed, so there is nothing to lock, and no user but root could.
+        // Apt installs nothing here, so it needs no locks. Only root could take them anyway.
         command.args(["-o", "Debug::NoLocking=true", "-o", "APT::Get::AllowUnauthenticated=false"]);
         for option in &self.options {
             command.arg("-o").arg(option);
         }
         command.args(args).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
-        if let Some(folder) = folder {
-            command.current_dir(folder);
+        if let Some(dir) = dir {
+            command.current_dir(dir);
         }
-        let failed = |source| ArtifactError::Program { program: program.to_owned(), source };
+        let failed = |source| ArtifactError::Spawn { program: program.to_owned(), source };
         command.output().await.map_err(failed)
     }
 }
 
-/// Phrases of apt's transports for a connection that did not come about.
+/// Phrases that apt's transports print when a connection fails.
 const OFFLINE: [&str; 9] = [
     "Could not connect",
     "Could not resolve",
@@ -154,54 +155,55 @@ const OFFLINE: [&str; 9] = [
     "Could not wait for server fd",
 ];
 
-/// Phrases for an archive that is not the one that the lists describe.
+/// Phrases that apt prints when the package lists no longer match the archive.
 const STALE: [&str; 3] = ["404  Not Found", "Hash Sum mismatch", "File has unexpected size"];
 
-fn classify(command: &str, packages: &str, said: &str) -> ArtifactError {
-    let detail = complaint(said);
+fn classify(command: &str, packages: &str, apt_output: &str) -> ArtifactError {
+    let detail = error_summary(apt_output);
     let quoted = |after: &str, nth: usize| -> Option<String> {
-        said.split_once(after)?.1.split('\'').nth(nth).map(str::to_owned)
+        apt_output.split_once(after)?.1.split('\'').nth(nth).map(str::to_owned)
     };
-    if let Some((_, rest)) = said.split_once("Unable to locate package ") {
+    if let Some((_, rest)) = apt_output.split_once("Unable to locate package ") {
         return ArtifactError::UnknownPackage { name: rest.lines().next().unwrap_or("").trim().to_owned() };
     }
-    if said.contains("has no installation candidate") {
+    if apt_output.contains("has no installation candidate") {
         return ArtifactError::UnknownPackage { name: quoted("E: Package ", 1).unwrap_or_default() };
     }
-    if said.contains("was not found") && said.contains("E: Version ") {
+    if apt_output.contains("was not found") && apt_output.contains("E: Version ") {
         let (version, name) = (quoted("E: Version ", 1), quoted("E: Version ", 3));
-        return gone(name, version);
+        return pinned_version_missing(name, version);
     }
-    if said.contains("Can't find a source to download version ") {
+    if apt_output.contains("Can't find a source to download version ") {
         let after = "Can't find a source to download version ";
-        return gone(quoted(after, 3), quoted(after, 1));
+        return pinned_version_missing(quoted(after, 3), quoted(after, 1));
     }
-    if STALE.iter().any(|phrase| said.contains(phrase)) {
+    if STALE.iter().any(|phrase| apt_output.contains(phrase)) {
         return ArtifactError::StaleLists { detail };
     }
-    if said.contains("authenticated") {
+    if apt_output.contains("authenticated") {
         return ArtifactError::Unauthenticated { detail };
     }
-    if OFFLINE.iter().any(|phrase| said.contains(phrase)) {
+    if OFFLINE.iter().any(|phrase| apt_output.contains(phrase)) {
         return ArtifactError::Offline { detail };
     }
-    if said.contains("unmet dependencies") || said.contains("held broken packages") {
+    if apt_output.contains("unmet dependencies") || apt_output.contains("held broken packages") {
         return ArtifactError::Unsatisfiable { packages: packages.to_owned(), detail };
     }
     ArtifactError::Apt { command: command.to_owned(), detail }
 }
 
-fn gone(name: Option<String>, version: Option<String>) -> ArtifactError {
+fn pinned_version_missing(name: Option<String>, version: Option<String>) -> ArtifactError {
     let name = name.map(|name| name.split(':').next().unwrap_or("").to_owned()).unwrap_or_default();
-    ArtifactError::PinGone { name, version: version.unwrap_or_default() }
+    ArtifactError::PinnedVersionMissing { name, version: version.unwrap_or_default() }
 }
 
-/// The lines that say what is wrong, short enough for one line on a screen.
-fn complaint(said: &str) -> String {
-    let wanted = |line: &&str| line.starts_with("E: ") || line.starts_with(' ') || line.starts_with("Err:");
+/// Joins the error lines of apt's output into one line of at most 600 characters.
+fn error_summary(apt_output: &str) -> String {
+    let is_error_line =
+        |line: &&str| line.starts_with("E: ") || line.starts_with(' ') || line.starts_with("Err:");
     let lines: Vec<&str> =
-        said.lines().filter(wanted).map(|line| line.trim_start_matches("E: ").trim()).collect();
-    let text = if lines.is_empty() { said.trim().replace('\n', "; ") } else { lines.join("; ") };
+        apt_output.lines().filter(is_error_line).map(|line| line.trim_start_matches("E: ").trim()).collect();
+    let text = if lines.is_empty() { apt_output.trim().replace('\n', "; ") } else { lines.join("; ") };
     text.chars().take(600).collect()
 }
 
@@ -209,22 +211,22 @@ fn complaint(said: &str) -> String {
 mod tests {
     use super::*;
 
-    fn classified(said: &str) -> String {
-        format!("{:?}", classify("apt-get", "a b", said))
+    fn classified(apt_output: &str) -> String {
+        format!("{:?}", classify("apt-get", "a b", apt_output))
     }
 
     #[test]
-    fn complaints_of_apt_become_errors_with_a_remedy() {
-        for (said, expected) in [
+    fn apt_output_is_classified_into_typed_errors() {
+        for (apt_output, expected) in [
             ("E: Unable to locate package nosuch\n", r#"UnknownPackage { name: "nosuch" }"#),
             ("E: Package 'x' has no installation candidate\n", r#"UnknownPackage { name: "x" }"#),
             (
                 "E: Version '2.42.0+ds-5+b5' for 'prometheus' was not found\n",
-                r#"PinGone { name: "prometheus", version: "2.42.0+ds-5+b5" }"#,
+                r#"PinnedVersionMissing { name: "prometheus", version: "2.42.0+ds-5+b5" }"#,
             ),
             (
                 "E: Can't find a source to download version '1:1.35' of 'busybox-static:amd64'\n",
-                r#"PinGone { name: "busybox-static", version: "1:1.35" }"#,
+                r#"PinnedVersionMissing { name: "busybox-static", version: "1:1.35" }"#,
             ),
             (
                 "W: x\nE: Failed to fetch http://a.test/b.deb  404  Not Found [IP: 127.0.0.1 80]\n",
@@ -245,7 +247,7 @@ mod tests {
             ),
             ("E: Something else\n", r#"Apt { command: "apt-get", detail: "Something else" }"#),
         ] {
-            assert_eq!(classified(said), expected);
+            assert_eq!(classified(apt_output), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One deterministic archive for each component, made once and found again by what it is made of.
+//! Builds one deterministic archive (a bundle) per component and caches it by the digest of its inputs.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,63 +14,64 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 use tokio::sync::watch;
 
-use super::cache::Hashing;
+use super::cache::HashingWriter;
 use super::elf::needed_libc;
-use super::tree::{Filter, Objection, Tree};
-use super::{ArtifactError, Cache, Listener, Order, Progress, Stage, fetch, pack, paths, unpack};
+use super::tree::{EntryError, Filter, Tree};
+use super::{ArtifactError, ArtifactSpec, Cache, Listener, Progress, Stage, fetch, pack, paths, unpack};
 
-/// Goes up whenever the same recipe begins to give other bytes.
+/// Increment this whenever the same inputs start to produce different bundle bytes.
 const FORMAT: u32 = 1;
 
-/// What no program reads when it runs.
+/// Documentation directories, which bundles omit because no binary needs them at run time.
 const DOCUMENTATION: [&str; 4] = ["usr/share/doc", "usr/share/man", "usr/share/locale", "usr/share/lintian"];
 
-/// Puts the component's files into one blob of the cache, or finds the one that was made of the same before.
+/// Packs a component's files into one blob in the cache, or returns the cached bundle for the same inputs.
 pub async fn bundle(
     cache: &Cache,
     component: &ComponentName,
-    order: &Order,
+    spec: &ArtifactSpec,
     packages: &[LockedPackage],
     listener: Listener<'_>,
 ) -> Result<Blob, ArtifactError> {
-    let recipe = recipe(order, packages);
-    if let Some(blob) = cache.recall(&recipe) {
+    let key = cache_key(spec, packages);
+    if let Some(blob) = cache.cached_bundle(&key) {
         return Ok(blob);
     }
     let start = Progress { artifact: component.to_string(), stage: Stage::Unpack, done: 0, total: 0 };
-    let (pulse, mut heard) = watch::channel(start);
-    let work = Work { cache: cache.clone(), order: order.clone(), packages: packages.to_vec(), pulse };
-    let mut making = tokio::task::spawn_blocking(move || work.make(&recipe));
+    let (progress_tx, mut progress_rx) = watch::channel(start);
+    let work =
+        BundleJob { cache: cache.clone(), spec: spec.clone(), packages: packages.to_vec(), progress_tx };
+    let mut task = tokio::task::spawn_blocking(move || work.build(&key));
     loop {
         tokio::select! {
-            made = &mut making => {
-                listener(heard.borrow().clone());
-                return made.map_err(|_| ArtifactError::Stopped { artifact: component.to_string() })?;
+            result = &mut task => {
+                listener(progress_rx.borrow().clone());
+                return result.map_err(|_| ArtifactError::Cancelled { artifact: component.to_string() })?;
             }
-            Ok(()) = heard.changed() => listener(heard.borrow_and_update().clone()),
+            Ok(()) = progress_rx.changed() => listener(progress_rx.borrow_and_update().clone()),
         }
     }
 }
 
-/// Bundles all components, as many at a time as there are processors; those with the same files share one bundle.
+/// Bundles all components, one per CPU at a time. Components with the same inputs share one bundle.
 pub async fn bundle_all(
     cache: &Cache,
-    orders: &BTreeMap<ComponentName, Order>,
+    specs: &BTreeMap<ComponentName, ArtifactSpec>,
     locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
     listener: Listener<'_>,
 ) -> Result<BTreeMap<ComponentName, Blob>, ArtifactError> {
-    let at_a_time = thread::available_parallelism().map_or(1, usize::from);
+    let parallelism = thread::available_parallelism().map_or(1, usize::from);
     let mut sharing: BTreeMap<Digest, Vec<&ComponentName>> = BTreeMap::new();
-    for (component, order) in orders {
-        sharing.entry(recipe(order, packages_of(locked, component))).or_default().push(component);
+    for (component, spec) in specs {
+        sharing.entry(cache_key(spec, packages_of(locked, component))).or_default().push(component);
     }
     let each = sharing.into_values().map(|components| async move {
         let first = components[0];
-        let blob = bundle(cache, first, &orders[first], packages_of(locked, first), listener).await?;
+        let blob = bundle(cache, first, &specs[first], packages_of(locked, first), listener).await?;
         Ok(components.into_iter().map(|component| (component.clone(), blob.clone())).collect::<Vec<_>>())
     });
-    let made: Vec<_> = stream::iter(each).buffer_unordered(at_a_time).try_collect().await?;
-    Ok(made.into_iter().flatten().collect())
+    let bundles: Vec<_> = stream::iter(each).buffer_unordered(parallelism).try_collect().await?;
+    Ok(bundles.into_iter().flatten().collect())
 }
 
 fn packages_of<'a>(
@@ -80,10 +81,10 @@ fn packages_of<'a>(
     locked.get(component).map_or(&[], Vec::as_slice)
 }
 
-/// The digest of everything that decides a bundle's bytes.
-fn recipe(order: &Order, packages: &[LockedPackage]) -> Digest {
+/// The digest of all inputs that determine a bundle's bytes.
+fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
     #[derive(Serialize)]
-    struct Recipe<'a> {
+    struct BundleInputs<'a> {
         format: u32,
         zstd: u32,
         level: i32,
@@ -91,71 +92,71 @@ fn recipe(order: &Order, packages: &[LockedPackage]) -> Digest {
         content: &'a str,
         packages: Vec<&'a Digest>,
     }
-    let recipe = Recipe {
+    let cache_key = BundleInputs {
         format: FORMAT,
         zstd: zstd::zstd_safe::version_number(),
         level: pack::LEVEL,
-        source: &order.source,
-        content: &order.content,
+        source: &spec.source,
+        content: &spec.content,
         packages: packages.iter().map(|package| &package.sha256).collect(),
     };
-    Digest::of(&serde_json::to_vec(&recipe).expect("a recipe is plain data"))
+    Digest::of(&serde_json::to_vec(&cache_key).expect("bundle inputs serialize to JSON"))
 }
 
-struct Work {
+struct BundleJob {
     cache: Cache,
-    order: Order,
+    spec: ArtifactSpec,
     packages: Vec<LockedPackage>,
-    pulse: watch::Sender<Progress>,
+    progress_tx: watch::Sender<Progress>,
 }
 
-impl Work {
-    fn make(&self, recipe: &Digest) -> Result<Blob, ArtifactError> {
+impl BundleJob {
+    fn build(&self, cache_key: &Digest) -> Result<Blob, ArtifactError> {
         let staging = self.cache.staging()?;
         let spool = tempfile::tempfile_in(staging.path());
         let spool = spool.map_err(|source| ArtifactError::Spool { source })?;
-        let tree = self.gather(spool)?;
-        for_nodes(&tree)?;
+        let tree = self.build_tree(spool)?;
+        check_glibc_version(&tree)?;
         let (nodes, spool) = tree.finish();
         if nodes.is_empty() {
             return Err(ArtifactError::Empty { component: self.name() });
         }
-        let (total, staged) = (pack::bytes(&nodes), staging.file()?);
-        let mut pulse = |done| self.tell(Stage::Pack, done, total).map_err(io::Error::other);
-        let written = pack::write(&nodes, &spool, Hashing::new(staged.as_file()), &mut pulse);
-        let written = written.map_err(|source| self.unless_stopped(source, staged.path()))?;
+        let (total, staged) = (pack::total_bytes(&nodes), staging.file()?);
+        let mut progress_tx = |done| self.report_progress(Stage::Pack, done, total).map_err(io::Error::other);
+        let written = pack::write(&nodes, &spool, HashingWriter::new(staged.as_file()), &mut progress_tx);
+        let written = written.map_err(|source| self.write_error(source, staged.path()))?;
         let (_, digest, size) = written.finish();
-        let blob = self.cache.keep(staged, digest, size)?;
-        self.cache.remember(recipe, &blob)?;
+        let blob = self.cache.store(staged, digest, size)?;
+        self.cache.record_bundle(cache_key, &blob)?;
         Ok(blob)
     }
 
-    fn gather(&self, spool: File) -> Result<Tree, ArtifactError> {
-        match &self.order.source {
-            Source::Deb(deb) => self.gather_packages(deb, spool),
+    fn build_tree(&self, spool: File) -> Result<Tree, ArtifactError> {
+        match &self.spec.source {
+            Source::Deb(deb) => self.build_package_tree(deb, spool),
             Source::Tarball(archive) => {
                 let name = fetch::file_name(&archive.url);
-                let blob = self.fetched(name, &archive.sha256)?;
+                let blob = self.cached_blob(name, &archive.sha256)?;
                 let mut tree = Tree::new(Filter::default(), spool);
                 unpack::add_archive(&mut tree, name, &self.cache.blob_path(&blob.digest), archive.strip)?;
-                in_place(tree)
+                check_parents_are_dirs(tree)
             }
             Source::File(file) => {
                 let mut tree = Tree::new(Filter::default(), spool);
                 tree.begin(&file.path);
                 let mode = if file.executable { 0o755 } else { 0o644 };
-                let refused = |why| ArtifactError::Refused {
+                let refused = |why| ArtifactError::ForbiddenEntry {
                     package: file.path.clone(),
                     path: file.target.clone(),
                     why,
                 };
-                let target = paths::member(file.target.as_bytes(), 0).map_err(refused)?;
-                let target = target.ok_or_else(|| refused("is not the path of a file"))?;
-                match tree.add_file(target, mode, self.order.content.as_bytes()) {
+                let target = paths::normalize_entry_path(file.target.as_bytes(), 0).map_err(refused)?;
+                let target = target.ok_or_else(|| refused("is not a file path"))?;
+                match tree.add_file(target, mode, self.spec.content.as_bytes()) {
                     Ok(_) => Ok(tree),
-                    Err(Objection::Rule(why)) => Err(refused(why)),
-                    Err(Objection::Conflict(_)) => Err(refused("is there twice")),
-                    Err(Objection::Read(source) | Objection::Spool(source)) => {
+                    Err(EntryError::Rule(why)) => Err(refused(why)),
+                    Err(EntryError::Conflict(_)) => Err(refused("appears twice")),
+                    Err(EntryError::Read(source) | EntryError::Spool(source)) => {
                         Err(ArtifactError::Spool { source })
                     }
                 }
@@ -163,60 +164,60 @@ impl Work {
         }
     }
 
-    fn gather_packages(&self, deb: &DebSource, spool: File) -> Result<Tree, ArtifactError> {
+    fn build_package_tree(&self, deb: &DebSource, spool: File) -> Result<Tree, ArtifactError> {
         let drop = DOCUMENTATION.into_iter().map(str::to_owned).chain(deb.drop.iter().cloned()).collect();
         let mut tree = Tree::new(Filter { keep: deb.keep.iter().cloned().collect(), drop }, spool);
         let total = self.packages.iter().map(|package| package.size).sum();
         let mut done = 0;
         for package in &self.packages {
-            self.tell(Stage::Unpack, done, total)?;
-            let blob = self.fetched(&package.name, &package.sha256)?;
+            self.report_progress(Stage::Unpack, done, total)?;
+            let blob = self.cached_blob(&package.name, &package.sha256)?;
             unpack::add_deb(&mut tree, &package.name, &self.cache.blob_path(&blob.digest))?;
             done += package.size;
         }
-        self.tell(Stage::Unpack, done, total)?;
-        let mut tree = in_place(tree)?;
+        self.report_progress(Stage::Unpack, done, total)?;
+        let mut tree = check_parents_are_dirs(tree)?;
         for (path, target) in &deb.links {
             let bad = |why| ArtifactError::Link { path: path.clone(), target: target.clone(), why };
-            tree.declare(path, target).map_err(bad)?;
+            tree.add_declared_link(path, target).map_err(bad)?;
         }
         Ok(tree)
     }
 
-    fn fetched(&self, name: &str, digest: &Digest) -> Result<Blob, ArtifactError> {
+    fn cached_blob(&self, name: &str, digest: &Digest) -> Result<Blob, ArtifactError> {
         self.cache.blob(digest).ok_or_else(|| ArtifactError::NotFetched { name: name.to_owned() })
     }
 
     fn name(&self) -> String {
-        self.pulse.borrow().artifact.clone()
+        self.progress_tx.borrow().artifact.clone()
     }
 
-    /// Fails once nobody listens any more: the work would be for nothing.
-    fn tell(&self, stage: Stage, done: u64, total: u64) -> Result<(), ArtifactError> {
-        if self.pulse.is_closed() {
-            return Err(ArtifactError::Stopped { artifact: self.name() });
+    /// Reports progress. Fails if the caller dropped the receiver, which cancels the job.
+    fn report_progress(&self, stage: Stage, done: u64, total: u64) -> Result<(), ArtifactError> {
+        if self.progress_tx.is_closed() {
+            return Err(ArtifactError::Cancelled { artifact: self.name() });
         }
-        self.pulse.send_if_modified(|progress| {
-            // A listener that hears of every buffer hears too much.
-            let news = progress.stage != stage || done == total || done - progress.done > total / 100;
-            if news {
+        self.progress_tx.send_if_modified(|progress| {
+            // Reports in steps of about 1%, not for every buffer.
+            let changed = progress.stage != stage || done == total || done - progress.done > total / 100;
+            if changed {
                 (progress.stage, progress.done, progress.total) = (stage, done, total);
             }
-            news
+            changed
         });
         Ok(())
     }
 
-    fn unless_stopped(&self, source: io::Error, path: &Path) -> ArtifactError {
-        if self.pulse.is_closed() {
-            return ArtifactError::Stopped { artifact: self.name() };
+    fn write_error(&self, source: io::Error, path: &Path) -> ArtifactError {
+        if self.progress_tx.is_closed() {
+            return ArtifactError::Cancelled { artifact: self.name() };
         }
-        ArtifactError::File { action: "written", path: path.to_owned(), source }
+        ArtifactError::File { action: "write", path: path.to_owned(), source }
     }
 }
 
-/// Whether everything in the tree runs with the C library that nodes have.
-fn for_nodes(tree: &Tree) -> Result<(), ArtifactError> {
+/// Checks that no file in the tree needs a newer glibc than the nodes have.
+fn check_glibc_version(tree: &Tree) -> Result<(), ArtifactError> {
     for (path, reader, package) in tree.files() {
         if let Some(needs) = needed_libc(reader).filter(|needs| *needs > LIBC) {
             let (package, path) = (package.to_owned(), path.to_owned());
@@ -226,9 +227,9 @@ fn for_nodes(tree: &Tree) -> Result<(), ArtifactError> {
     Ok(())
 }
 
-/// The tree, if nothing in it would be written through a link.
-fn in_place(tree: Tree) -> Result<Tree, ArtifactError> {
-    match tree.misplaced() {
+/// Returns the tree, or an error if a path lies below a symlink or a file.
+fn check_parents_are_dirs(tree: Tree) -> Result<Tree, ArtifactError> {
+    match tree.find_path_below_non_dir() {
         Some((path, first, second)) => Err(ArtifactError::Conflict {
             path: path.to_owned(),
             first: first.to_owned(),

@@ -1,10 +1,10 @@
-//! The folder of blobs, in which a name is a promise: a file is called by its sha256 only after its bytes were checked.
+//! The local content-addressed cache. A file is stored under its sha256 only after its content is verified.
 //!
 //! ```text
-//! blobs/<sha256>      packages, archives and bundles, whole and verified
-//! recipes/<sha256>    digest and size of the bundle that a recipe made
-//! staging/<random>/   work in progress; locked by its owner, swept by the next one when the owner is gone
-//! apt/                apt's own scratch: an empty dpkg status file, its binary cache
+//! blobs/<sha256>      complete, verified packages, archives and bundles
+//! recipes/<sha256>    digest and size of the bundle built from the inputs with this digest
+//! staging/<random>/   work in progress, locked by its process; the next run removes it if unlocked
+//! apt/                apt's scratch files: an empty dpkg status file and the binary cache
 //! ```
 
 use std::env;
@@ -19,25 +19,25 @@ use tempfile::{NamedTempFile, TempDir, TempPath};
 
 use super::{ArtifactError, atomic};
 
-/// A content-addressed folder on this machine.
+/// A content-addressed cache directory on the local machine.
 #[derive(Debug, Clone)]
 pub struct Cache {
     root: PathBuf,
 }
 
 impl Cache {
-    /// Opens the cache in `root`, makes it if need be, and sweeps what killed runs left behind.
+    /// Opens or creates the cache in `root`, and removes staging directories left by killed runs.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, ArtifactError> {
         let cache = Self { root: root.into() };
-        for folder in ["blobs", "recipes", "staging", "apt"] {
-            let path = cache.root.join(folder);
-            fs::create_dir_all(&path).map_err(ArtifactError::file("made", &path))?;
+        for dir in ["blobs", "recipes", "staging", "apt"] {
+            let path = cache.root.join(dir);
+            fs::create_dir_all(&path).map_err(ArtifactError::file("create", &path))?;
         }
-        cache.sweep().map_err(ArtifactError::file("swept", cache.root.join("staging")))?;
+        cache.remove_stale_staging().map_err(ArtifactError::file("clean up", cache.root.join("staging")))?;
         Ok(cache)
     }
 
-    /// Where the cache is when nobody says otherwise: `$XDG_CACHE_HOME/castrum`, or `~/.cache/castrum`.
+    /// The default cache directory: `$XDG_CACHE_HOME/castrum` or `~/.cache/castrum`.
     pub fn default_root() -> PathBuf {
         let absolute = |name: &str| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
         absolute("XDG_CACHE_HOME")
@@ -46,113 +46,123 @@ impl Cache {
             .join("castrum")
     }
 
-    /// The blob of this digest, if it is here.
+    /// Returns the blob with this digest if it is cached.
     pub fn blob(&self, digest: &Digest) -> Option<Blob> {
         let size = fs::metadata(self.blob_path(digest)).ok().filter(fs::Metadata::is_file)?.len();
         Some(Blob { digest: digest.clone(), size })
     }
 
-    /// The file that holds the blob of this digest, if it is here.
+    /// The path of the blob with this digest. The file may not exist.
     pub fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.root.join("blobs").join(digest.as_str())
     }
 
-    /// Takes a copy of the file at `path` into the cache, unless it is there already.
-    pub fn adopt(&self, path: &Path) -> Result<Blob, ArtifactError> {
+    /// Copies the file at `path` into the cache, unless its content is already cached.
+    pub fn import_file(&self, path: &Path) -> Result<Blob, ArtifactError> {
         let mut source = File::open(path).map_err(ArtifactError::file("read", path))?;
         let (digest, size) = digest_of(&mut source).map_err(ArtifactError::file("read", path))?;
         if self.blob(&digest).is_none() {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let staging = self.staging()?;
             let copy = staging.path().join("adopted");
-            fs::copy(path, &copy).map_err(ArtifactError::file("copied", path))?;
-            self.admit(&name, &copy, &digest)?;
+            fs::copy(path, &copy).map_err(ArtifactError::file("copy", path))?;
+            self.verify_and_store(&name, &copy, &digest)?;
         }
         Ok(Blob { digest, size })
     }
 
-    /// Apt's scratch folder, with an empty `status` in it: nothing counts as installed.
-    pub(crate) fn apt_folder(&self) -> Result<PathBuf, ArtifactError> {
-        let folder = self.root.join("apt");
-        let archives = folder.join("archives").join("partial");
-        fs::create_dir_all(&archives).map_err(ArtifactError::file("made", &archives))?;
-        let status = folder.join("status");
+    /// Returns apt's scratch directory. Its `status` file is empty, so apt considers no package installed.
+    pub(crate) fn apt_dir(&self) -> Result<PathBuf, ArtifactError> {
+        let dir = self.root.join("apt");
+        let archives = dir.join("archives").join("partial");
+        fs::create_dir_all(&archives).map_err(ArtifactError::file("create", &archives))?;
+        let status = dir.join("status");
         if fs::metadata(&status).map_or(true, |found| found.len() > 0) {
-            File::create(&status).map_err(ArtifactError::file("made", &status))?;
+            File::create(&status).map_err(ArtifactError::file("create", &status))?;
         }
-        Ok(folder)
+        Ok(dir)
     }
 
-    /// Where apt keeps the lists of another release.
-    pub(crate) fn release_folder(&self, release: &str) -> Result<PathBuf, ArtifactError> {
-        let folder = self.root.join("apt/releases").join(release);
+    /// Returns the directory for the apt sources and package lists of a Debian release.
+    pub(crate) fn release_dir(&self, release: &str) -> Result<PathBuf, ArtifactError> {
+        let dir = self.root.join("apt/releases").join(release);
         for below in ["lists/partial", "sources"] {
-            let path = folder.join(below);
-            fs::create_dir_all(&path).map_err(ArtifactError::file("made", &path))?;
+            let path = dir.join(below);
+            fs::create_dir_all(&path).map_err(ArtifactError::file("create", &path))?;
         }
-        Ok(folder)
+        Ok(dir)
     }
 
-    /// A private folder that goes with its owner, be it by `drop` or by the next sweep.
+    /// Creates a private staging directory. It is removed on drop, or by the next run if this process is
+    /// killed.
     pub(crate) fn staging(&self) -> Result<Staging, ArtifactError> {
         let parent = self.root.join("staging");
-        let make = || {
-            let _sweepers_wait = locked(&parent)?;
+        let create = || {
+            let _parent_lock = lock_dir(&parent)?;
             let dir = tempfile::Builder::new().prefix("").tempdir_in(&parent)?;
-            let lock = locked(dir.path())?;
+            let lock = lock_dir(dir.path())?;
             Ok(Staging { dir, _lock: lock })
         };
-        make().map_err(ArtifactError::file("used for work in progress", &parent))
+        create().map_err(ArtifactError::file("create a staging directory in", &parent))
     }
 
-    /// Takes in the staged file at `path` under the name of its content, which must be `wanted`.
-    pub(crate) fn admit(&self, name: &str, path: &Path, wanted: &Digest) -> Result<Blob, ArtifactError> {
+    /// Verifies that the staged file at `path` has the digest `expected`, then stores the file as a blob.
+    pub(crate) fn verify_and_store(
+        &self,
+        name: &str,
+        path: &Path,
+        expected: &Digest,
+    ) -> Result<Blob, ArtifactError> {
         let mut file = File::open(path).map_err(ArtifactError::file("read", path))?;
         let (found, size) = digest_of(&mut file).map_err(ArtifactError::file("read", path))?;
-        if found != *wanted {
-            return Err(ArtifactError::WrongDigest { name: name.to_owned(), wanted: wanted.clone(), found });
+        if found != *expected {
+            return Err(ArtifactError::WrongDigest {
+                name: name.to_owned(),
+                expected: expected.clone(),
+                found,
+            });
         }
         let staged = TempPath::try_from_path(path).map_err(ArtifactError::file("read", path))?;
-        self.keep(NamedTempFile::from_parts(file, staged), found, size)
+        self.store(NamedTempFile::from_parts(file, staged), found, size)
     }
 
     /// Stores a staged file as a blob. The caller has computed its digest and size.
-    pub(crate) fn keep(
+    pub(crate) fn store(
         &self,
         staged: NamedTempFile,
         digest: Digest,
         size: u64,
     ) -> Result<Blob, ArtifactError> {
         let path = self.blob_path(&digest);
-        atomic::persist(staged, &path).map_err(ArtifactError::file("written", &path))?;
+        atomic::persist(staged, &path).map_err(ArtifactError::file("write", &path))?;
         Ok(Blob { digest, size })
     }
 
-    /// The bundle that this recipe made before, if it is still here and of the same size.
-    pub(crate) fn recall(&self, recipe: &Digest) -> Option<Blob> {
-        let text = fs::read_to_string(self.root.join("recipes").join(recipe.as_str())).ok()?;
+    /// Returns the bundle cached under `cache_key` if its blob still exists and has the recorded size.
+    pub(crate) fn cached_bundle(&self, cache_key: &Digest) -> Option<Blob> {
+        let text = fs::read_to_string(self.root.join("recipes").join(cache_key.as_str())).ok()?;
         let (digest, size) = text.trim_end().split_once(' ')?;
         let blob = self.blob(&digest.parse().ok()?)?;
         (size.parse() == Ok(blob.size)).then_some(blob)
     }
 
-    /// Remembers which bundle a recipe made.
-    pub(crate) fn remember(&self, recipe: &Digest, blob: &Blob) -> Result<(), ArtifactError> {
-        let path = self.root.join("recipes").join(recipe.as_str());
+    /// Records `blob` as the bundle for `cache_key`.
+    pub(crate) fn record_bundle(&self, cache_key: &Digest, blob: &Blob) -> Result<(), ArtifactError> {
+        let path = self.root.join("recipes").join(cache_key.as_str());
         let staging = self.staging()?;
         let mut file = staging.file()?;
         let written = writeln!(file, "{} {}", blob.digest, blob.size);
-        written.and_then(|()| atomic::persist(file, &path)).map_err(ArtifactError::file("written", &path))
+        written.and_then(|()| atomic::persist(file, &path)).map_err(ArtifactError::file("write", &path))
     }
 
-    /// Removes staging folders whose owner is gone; the lock goes with the process, however it ended.
-    fn sweep(&self) -> io::Result<()> {
+    /// Removes unlocked staging directories. The kernel releases a lock when its process exits or is killed.
+    fn remove_stale_staging(&self) -> io::Result<()> {
         let parent = self.root.join("staging");
-        let _nobody_makes_one = locked(&parent)?;
+        let _parent_lock = lock_dir(&parent)?;
         for entry in fs::read_dir(&parent)? {
             let path = entry?.path();
-            let Ok(folder) = File::open(&path) else { continue };
-            if folder.try_lock().is_ok() {
+            let Ok(dir) = File::open(&path) else { continue };
+            if dir.try_lock().is_ok() {
                 fs::remove_dir_all(&path).or_else(|error| match error.kind() {
                     io::ErrorKind::NotFound => Ok(()),
                     _ => Err(error),
@@ -163,7 +173,7 @@ impl Cache {
     }
 }
 
-/// A folder for work in progress.
+/// A locked temporary directory for work in progress.
 #[derive(Debug)]
 pub(crate) struct Staging {
     dir: TempDir,
@@ -177,48 +187,48 @@ impl Staging {
 
     pub(crate) fn file(&self) -> Result<NamedTempFile, ArtifactError> {
         NamedTempFile::new_in(self.path())
-            .map_err(ArtifactError::file("used for work in progress", self.path()))
+            .map_err(ArtifactError::file("create a staging file in", self.path()))
     }
 }
 
-pub(crate) fn locked(folder: &Path) -> io::Result<File> {
-    let file = File::open(folder)?;
+pub(crate) fn lock_dir(dir: &Path) -> io::Result<File> {
+    let file = File::open(dir)?;
     file.lock()?;
     Ok(file)
 }
 
-/// The sha256 and the length of what is left in `file`.
+/// Reads `file` from its current position and returns the sha256 and the number of bytes read.
 pub fn digest_of(file: &mut File) -> io::Result<(Digest, u64)> {
     let (mut context, mut size) = (Context::new(&SHA256), 0);
     let mut buffer = vec![0; 1 << 18];
     loop {
         let count = file.read(&mut buffer)?;
         if count == 0 {
-            return Ok((finished(context), size));
+            return Ok((finish_digest(context), size));
         }
         context.update(&buffer[..count]);
         size += count as u64;
     }
 }
 
-/// Counts and hashes what passes through.
-pub(crate) struct Hashing<W> {
+/// A writer that hashes and counts the bytes written through it.
+pub(crate) struct HashingWriter<W> {
     inner: W,
     context: Context,
     size: u64,
 }
 
-impl<W: Write> Hashing<W> {
+impl<W: Write> HashingWriter<W> {
     pub(crate) fn new(inner: W) -> Self {
         Self { inner, context: Context::new(&SHA256), size: 0 }
     }
 
     pub(crate) fn finish(self) -> (W, Digest, u64) {
-        (self.inner, finished(self.context), self.size)
+        (self.inner, finish_digest(self.context), self.size)
     }
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.inner.write(bytes)?;
         self.context.update(&bytes[..count]);
@@ -231,7 +241,7 @@ impl<W: Write> Write for Hashing<W> {
     }
 }
 
-fn finished(context: Context) -> Digest {
+fn finish_digest(context: Context) -> Digest {
     let mut bytes = [0; 32];
     bytes.copy_from_slice(context.finish().as_ref());
     Digest::from_bytes(bytes)

@@ -1,5 +1,5 @@
-//! Which C library a program needs: read from the versions of symbols that an ELF file asks for (the section
-//! `.gnu.version_r` of the Linux Standard Base), without running anything.
+//! Finds the glibc version that a binary needs, without running it. Reads the symbol versions in the ELF
+//! section `.gnu.version_r` (Linux Standard Base).
 
 use std::io::{Read, Seek};
 
@@ -7,13 +7,13 @@ use object::elf::FileHeader64;
 use object::read::elf::FileHeader as _;
 use object::{Endianness, ReadCache};
 
-/// A version of the C library, as in 2.36.
+/// A glibc version as (major, minor), such as 2.36.
 pub(crate) type Version = (u32, u32);
 
 /// Bounds the work on a hostile file. No real program needs this many symbol versions.
 const MAX_ENTRIES: usize = 4096;
 
-/// The newest version of the C library that a file needs; `None` if it is no 64-bit ELF file, or needs none.
+/// The newest glibc version that a file requires. `None` if the file is not 64-bit ELF or does not use glibc.
 pub(crate) fn needed_libc(file: impl Read + Seek) -> Option<Version> {
     let data = &ReadCache::new(file);
     let header = FileHeader64::<Endianness>::parse(data).ok()?;
@@ -37,8 +37,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A file that asks for one version of the C library, as small as it can be.
-    pub(crate) fn program(needs: &str) -> Vec<u8> {
+    /// Builds a minimal ELF file that requires the symbol version `needs`.
+    pub(crate) fn minimal_elf(needs: &str) -> Vec<u8> {
         let mut file = vec![0; 64 + 2 * 64];
         file[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
         let (need, strings) = (file.len() as u64, file.len() as u64 + 32);
@@ -69,18 +69,18 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_newest_version_that_is_asked_for_is_found() {
-        assert_eq!(needed(&program("GLIBC_2.38")), Some((2, 38)));
-        assert_eq!(needed(&program("GLIBC_2.2.5")), Some((2, 2)));
-        assert_eq!(needed(&program("OPENSSL_3.0")), None);
+    fn finds_the_newest_required_glibc_version() {
+        assert_eq!(needed(&minimal_elf("GLIBC_2.38")), Some((2, 38)));
+        assert_eq!(needed(&minimal_elf("GLIBC_2.2.5")), Some((2, 2)));
+        assert_eq!(needed(&minimal_elf("OPENSSL_3.0")), None);
         assert_eq!(needed(b"#!/bin/sh\n"), None);
         let me = std::fs::read(std::env::current_exe().expect("this test")).expect("it can be read");
         assert!(needed(&me).is_some_and(|version| version >= (2, 14)), "{:?}", needed(&me));
     }
 
     #[test]
-    fn a_torn_or_hostile_file_is_no_trouble() {
-        let whole = program("GLIBC_2.38");
+    fn truncated_or_corrupt_elf_files_do_not_panic() {
+        let whole = minimal_elf("GLIBC_2.38");
         for end in 0..whole.len() {
             let _ = needed(&whole[..end]);
         }

@@ -1,4 +1,4 @@
-//! What can go wrong between a package archive and a blob, and what to do about it.
+//! Errors from resolving, downloading and bundling artifacts, with hints for the operator.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,225 +6,227 @@ use std::path::PathBuf;
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::{LIBC, SUITE};
 
-/// Why an artifact could not be made. [`ArtifactError::remedy`] says what helps.
+/// Why an artifact could not be built. [`ArtifactError::hint`] suggests a fix.
 #[derive(Debug, thiserror::Error)]
 pub enum ArtifactError {
-    /// A program of the machine is not there.
-    #[error("`{program}` cannot be started")]
-    Program {
-        /// What was to be started.
+    /// An external tool could not be started.
+    #[error("failed to start `{program}`")]
+    Spawn {
+        /// The name of the executable.
         program: String,
-        /// Why it did not start.
+        /// The error from spawning the process.
         source: io::Error,
     },
-    /// There is nothing to resolve against.
+    /// Apt has no package lists to resolve against.
     #[error("apt has no package lists")]
-    NoLists,
-    /// No list names the package.
-    #[error("no archive of this machine's apt configuration has a package `{name}`")]
+    NoPackageLists,
+    /// No package list contains the package.
+    #[error("package `{name}` was not found in this machine's apt sources")]
     UnknownPackage {
-        /// The package.
+        /// The package name.
         name: String,
     },
-    /// No archive of the machine has the release.
-    #[error("no archive of this machine's apt configuration has a release `{release}` beside `{SUITE}`")]
+    /// No configured apt source provides the Debian release.
+    #[error("release `{release}` was not found in this machine's apt sources for `{SUITE}`")]
     NoRelease {
-        /// The release.
+        /// The codename of the Debian release.
         release: String,
     },
-    /// A program does not run on nodes.
+    /// A binary needs a newer glibc than the nodes have.
     #[error(
-        "`{path}` of `{package}` needs version {}.{} of the C library, and nodes have {}.{}", needs.0, needs.1, LIBC.0, LIBC.1
+        "`{path}` in package `{package}` needs glibc {}.{}, but nodes have {}.{}", needs.0, needs.1, LIBC.0, LIBC.1
     )]
     NewerLibc {
-        /// The package.
+        /// The package name.
         package: String,
-        /// The path in it.
+        /// The binary's path in the package.
         path: String,
-        /// The version that it needs.
+        /// The required glibc version as (major, minor).
         needs: (u32, u32),
     },
-    /// The packages exist and cannot be had together.
-    #[error("`{packages}` cannot be resolved: {detail}")]
+    /// The packages exist, but their dependencies cannot be satisfied together.
+    #[error("failed to resolve `{packages}`: {detail}")]
     Unsatisfiable {
-        /// What was asked for.
+        /// The requested packages, separated by spaces.
         packages: String,
-        /// What apt says.
+        /// Apt's error message.
         detail: String,
     },
-    /// A list names the package and does not say what its bytes are.
-    #[error("the archive gives no sha256 for `{name}` {version}")]
+    /// The package list has no sha256 for the package.
+    #[error("the package list has no sha256 for `{name}` {version}")]
     NoDigest {
-        /// The package.
+        /// The package name.
         name: String,
-        /// Its version.
+        /// The package version.
         version: String,
     },
-    /// The archive has moved on.
-    #[error("`{name}` {version}, as pinned, is no longer in the archive")]
-    PinGone {
-        /// The package.
+    /// The package archive no longer has the pinned version.
+    #[error("pinned package `{name}` {version} is no longer in the archive")]
+    PinnedVersionMissing {
+        /// The package name.
         name: String,
         /// The pinned version.
         version: String,
     },
-    /// The lists name a file that the archive no longer has.
-    #[error("apt's package lists are older than the archive: {detail}")]
+    /// The package lists refer to a file that the archive no longer has.
+    #[error("apt's package lists are out of date: {detail}")]
     StaleLists {
-        /// What apt says.
+        /// Apt's error message.
         detail: String,
     },
-    /// No connection to the archive.
-    #[error("the archive cannot be reached: {detail}")]
+    /// The package archive is unreachable.
+    #[error("failed to reach the package archive: {detail}")]
     Offline {
-        /// What apt says.
+        /// Apt's error message.
         detail: String,
     },
-    /// Apt has no signature that vouches for the package.
-    #[error("apt cannot authenticate what was asked for: {detail}")]
+    /// Apt has no trusted signature for the package.
+    #[error("apt failed to authenticate the requested packages: {detail}")]
     Unauthenticated {
-        /// What apt says.
+        /// Apt's error message.
         detail: String,
     },
-    /// Bytes are not those of the pin.
-    #[error("`{name}` has the sha256 {found}, not {wanted}")]
+    /// The content does not match the pinned digest.
+    #[error("checksum mismatch for `{name}`: the sha256 is {found}, expected {expected}")]
     WrongDigest {
-        /// The artifact.
+        /// The package or file name.
         name: String,
-        /// As pinned.
-        wanted: Digest,
-        /// As received.
+        /// The pinned digest.
+        expected: Digest,
+        /// The digest of the actual content.
         found: Digest,
     },
-    /// Apt failed in another way.
+    /// Apt failed for any other reason.
     #[error("`{command}` failed: {detail}")]
     Apt {
         /// The command without its options.
         command: String,
-        /// What apt says.
+        /// Apt's error message.
         detail: String,
     },
-    /// The stack's folder lacks a file that one of its components is made of.
-    #[error("component `{component}` is made of `{path}`, which is not in the stack's folder")]
+    /// A component's source file is missing from the stack directory.
+    #[error("source file `{path}` of component `{component}` is not in the stack directory")]
     NoFile {
-        /// The component.
+        /// The component name.
         component: ComponentName,
-        /// The file.
+        /// The file's path, relative to the stack directory.
         path: String,
     },
     /// A blob that a bundle needs is not in the cache.
     #[error("`{name}` is not in the cache")]
     NotFetched {
-        /// The artifact.
+        /// The package or file name.
         name: String,
     },
     /// A package cannot be read.
-    #[error("`{package}` cannot be unpacked: {detail}")]
+    #[error("failed to unpack `{package}`: {detail}")]
     Corrupt {
-        /// The package.
+        /// The package name.
         package: String,
-        /// What the unpacker says.
+        /// The error message of the decompressor or tar reader.
         detail: String,
     },
-    /// A package holds what no bundle may hold.
-    #[error("`{package}` is refused: `{path}` {why}")]
-    Refused {
-        /// The package.
+    /// A package contains an entry that is not allowed in a bundle.
+    #[error("package `{package}` was rejected: `{path}` {why}")]
+    ForbiddenEntry {
+        /// The package name.
         package: String,
-        /// The path in it.
+        /// The entry's path in the package.
         path: String,
-        /// Which rule it breaks.
+        /// The rule that the entry violates, worded to follow the path.
         why: &'static str,
     },
-    /// Two packages bring different things under one path.
-    #[error("`{path}` is not the same in `{first}` and `{second}`")]
+    /// Two packages have different content at the same path.
+    #[error("packages `{first}` and `{second}` conflict at `{path}`")]
     Conflict {
-        /// The path.
+        /// The conflicting path.
         path: String,
-        /// The package that came first.
+        /// The package that was unpacked first.
         first: String,
-        /// The package that came second.
+        /// The package that was unpacked second.
         second: String,
     },
-    /// A recipe asks for a link that would lead nowhere.
-    #[error("the link `{path}` to `{target}` {why}")]
+    /// A symlink that the stack declares is invalid.
+    #[error("the symlink `{path}` to `{target}` {why}")]
     Link {
-        /// The link.
+        /// The symlink's path.
         path: String,
-        /// Its target.
+        /// The symlink's target.
         target: String,
-        /// What is wrong with it.
+        /// Why the symlink is invalid.
         why: &'static str,
     },
-    /// The recipe leaves nothing over.
+    /// The component's source and filters select no files.
     #[error("the bundle of `{component}` would be empty")]
     Empty {
-        /// The component.
+        /// The component name.
         component: String,
     },
-    /// Nobody waits for the result any more.
-    #[error("the work on `{artifact}` was stopped")]
-    Stopped {
-        /// The component.
+    /// The caller cancelled the operation, or its background task panicked.
+    #[error("preparing `{artifact}` was cancelled")]
+    Cancelled {
+        /// The name of the component, package or release.
         artifact: String,
     },
-    /// The disk does not take what is unpacked.
-    #[error("the files of a bundle cannot be gathered")]
+    /// The temporary file for unpacked content cannot be written or read.
+    #[error("failed to buffer a bundle's files on disk")]
     Spool {
-        /// What the disk says.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A file cannot be read or written.
-    #[error("`{}` cannot be {action}", path.display())]
+    #[error("failed to {action} `{}`", path.display())]
     File {
-        /// What was to be done.
+        /// The operation as a verb phrase, such as "read" or "create".
         action: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// Why it could not be done.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl ArtifactError {
-    /// What a person can do about it.
-    pub fn remedy(&self) -> Option<String> {
+    /// Suggests how the operator can fix the error.
+    pub fn hint(&self) -> Option<String> {
         Some(match self {
-            Self::Program { program, .. } => {
-                format!("install it: `{program}` comes with the packages apt, dpkg, gzip, xz-utils and bzip2")
+            Self::Spawn { program, .. } => {
+                format!("install `{program}`; Castrum needs the packages apt, dpkg, gzip, xz-utils and bzip2")
             }
-            Self::NoLists | Self::StaleLists { .. } => "run `apt-get update`".to_owned(),
+            Self::NoPackageLists | Self::StaleLists { .. } => "run `apt-get update`".to_owned(),
             Self::UnknownPackage { .. } => {
-                "run `apt-get update`, and see that apt's sources have the package's suite and component"
+                "run `apt-get update`, and check that apt's sources include the package's suite and component"
                     .to_owned()
             }
             Self::NoRelease { .. } => format!(
-                "see that apt's sources have `{SUITE}`, and that the release is called so; it is named in `stack.release`"
+                "check that apt's sources include `{SUITE}` and that the release name in `stack.release` is correct"
             ),
             Self::NewerLibc { package, .. } => format!(
-                "name `{package}` under `native` of its component in the stack, or leave the component at an older release with \
-                 `stack.componentReleases`"
+                "list `{package}` under `native` in the stack's component, or keep the component on an \
+                 older release with `stack.componentReleases`"
             ),
-            Self::PinGone { name, .. } => format!(
-                "run `apt-get update`; if it is still missing, remove `{name}` from `castrum.lock` to pin what \
-                 the archive has now, or add an archive that keeps old versions to apt's sources"
+            Self::PinnedVersionMissing { name, .. } => format!(
+                "run `apt-get update`; if the version is still missing, remove `{name}` from \
+                 `castrum.lock` to pin the current version, or add an apt source that keeps old versions"
             ),
             Self::Offline { .. } => {
-                "see that this machine reaches its package archive (proxy: `Acquire::http::Proxy` of apt)"
+                "check that this machine can reach its package archive (set a proxy with apt's \
+                 `Acquire::http::Proxy`)"
                     .to_owned()
             }
             Self::Unauthenticated { .. } => {
-                "give the archive's key to apt with `Signed-By`, and run `apt-get update`".to_owned()
-            }
-            Self::WrongDigest { .. } => {
-                "do not use these bytes: find out who changed them, or pin them anew if that was you"
+                "set the archive's signing key with `Signed-By` in apt's sources, and run `apt-get update`"
                     .to_owned()
             }
-            Self::Refused { .. } => {
-                "name the package under `without`, or take it from a source that can be trusted".to_owned()
+            Self::WrongDigest { .. } => {
+                "do not use this file until you know why it changed; if you changed it, pin the new sha256"
+                    .to_owned()
+            }
+            Self::ForbiddenEntry { .. } => {
+                "exclude the package with `without`, or get it from a trusted source".to_owned()
             }
             Self::Conflict { path, .. } => {
-                format!("leave one out: `without` for a package, `drop` for `{path}`")
+                format!("exclude one of the packages with `without`, or exclude `{path}` with `drop`")
             }
             _ => return None,
         })

@@ -1,4 +1,5 @@
-//! Brings pinned files into the cache: each verified against its pin, whole or not at all.
+//! Downloads pinned files into the cache. Each file is verified against its pinned digest and stored
+//! atomically.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,33 +13,34 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::{self, MissedTickBehavior};
 
 use super::packages::parse_file_name;
-use super::{Apt, ArtifactError, Cache, Listener, Order, Progress, Stage};
+use super::{Apt, ArtifactError, ArtifactSpec, Cache, Listener, Progress, Stage};
 
-/// Downloads at a time.
+/// Maximum number of concurrent downloads.
 const DOWNLOADS: usize = 3;
-/// Packages are asked for in at most so many calls of apt, each of which uses one connection.
+/// Maximum number of apt invocations that share the package downloads. Each uses one connection.
 const APT_CALLS: usize = 2;
-/// A second call of apt costs about a second of CPU time, and pays only with many bytes.
-const WORTH_A_CALL: u64 = 128 << 20;
-/// How often progress is looked at.
+/// Download size in bytes from which a second apt invocation pays off. An invocation costs about a second of
+/// CPU time.
+const PARALLEL_THRESHOLD_BYTES: u64 = 128 << 20;
+/// How often download progress is polled.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Brings everything that the orders are made of into the cache, except what is there. `locked` has their packages.
+/// Downloads the packages in `locked` and the tarballs in `specs` that are not yet cached.
 pub async fn fetch(
     apt: &Apt,
     cache: &Cache,
-    orders: &BTreeMap<ComponentName, Order>,
+    specs: &BTreeMap<ComponentName, ArtifactSpec>,
     locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
     listener: Listener<'_>,
 ) -> Result<(), ArtifactError> {
-    let packages = batches(missing_packages(cache, locked)).into_iter().map(Work::Packages);
-    let archives = missing_archives(cache, orders).into_iter().map(Work::Archive);
+    let packages = batches(missing_packages(cache, locked)).into_iter().map(Download::Packages);
+    let archives = missing_archives(cache, specs).into_iter().map(Download::Archive);
     let each = packages.chain(archives).map(|work| async move { work.run(apt, cache, listener).await });
     stream::iter(each).buffer_unordered(DOWNLOADS).try_for_each(future::ok).await
 }
 
-/// Files that come together.
-enum Work {
+/// One download job.
+enum Download {
     Packages(Vec<LockedPackage>),
     Archive(TarballSource),
 }
@@ -52,10 +54,10 @@ fn missing_packages(
     each.into_values().cloned().collect()
 }
 
-fn missing_archives(cache: &Cache, orders: &BTreeMap<ComponentName, Order>) -> Vec<TarballSource> {
+fn missing_archives(cache: &Cache, specs: &BTreeMap<ComponentName, ArtifactSpec>) -> Vec<TarballSource> {
     let mut each: BTreeMap<&Digest, &TarballSource> = BTreeMap::new();
-    for order in orders.values() {
-        if let Source::Tarball(archive) = &order.source
+    for spec in specs.values() {
+        if let Source::Tarball(archive) = &spec.source
             && cache.blob(&archive.sha256).is_none()
         {
             each.insert(&archive.sha256, archive);
@@ -64,10 +66,10 @@ fn missing_archives(cache: &Cache, orders: &BTreeMap<ComponentName, Order>) -> V
     each.into_values().cloned().collect()
 }
 
-/// Splits packages into calls of about the same number of bytes.
+/// Splits packages into one batch per apt invocation, each with about the same number of bytes.
 fn batches(mut packages: Vec<LockedPackage>) -> Vec<Vec<LockedPackage>> {
     let total: u64 = packages.iter().map(|package| package.size).sum();
-    let calls = if total < WORTH_A_CALL { 1 } else { APT_CALLS };
+    let calls = if total < PARALLEL_THRESHOLD_BYTES { 1 } else { APT_CALLS };
     packages.sort_by(|one, other| other.size.cmp(&one.size).then_with(|| one.cmp(other)));
     let mut batches: Vec<(u64, Vec<LockedPackage>)> = vec![(0, Vec::new()); calls];
     for package in packages {
@@ -79,7 +81,7 @@ fn batches(mut packages: Vec<LockedPackage>) -> Vec<Vec<LockedPackage>> {
     batches.into_iter().map(|(_, batch)| batch).filter(|batch| !batch.is_empty()).collect()
 }
 
-impl Work {
+impl Download {
     async fn run(self, apt: &Apt, cache: &Cache, listener: Listener<'_>) -> Result<(), ArtifactError> {
         match self {
             Self::Packages(packages) => fetch_packages(apt, cache, &packages, listener).await,
@@ -95,20 +97,20 @@ async fn fetch_packages(
     listener: Listener<'_>,
 ) -> Result<(), ArtifactError> {
     let staging = cache.staging()?;
-    let folder = staging.path();
+    let dir = staging.path();
     let specs = packages.iter().map(spec).collect::<Vec<_>>();
     let watch = || {
-        let seen = files_in(folder, packages).into_iter();
-        seen.map(|(package, (_, size))| progress(&package.name, size, package.size)).collect()
+        let observed = files_in(dir, packages).into_iter();
+        observed.map(|(package, (_, size))| progress(&package.name, size, package.size)).collect()
     };
-    reporting(apt.download(cache, &specs, folder), watch, listener).await?;
-    let mut files = files_in(folder, packages);
+    with_progress(apt.download(cache, &specs, dir), watch, listener).await?;
+    let mut files = files_in(dir, packages);
     for package in packages {
         let (path, _) = files.remove(package).ok_or_else(|| ArtifactError::Apt {
             command: "apt-get download".to_owned(),
-            detail: format!("it left no file for {}", spec(package)),
+            detail: format!("no file was downloaded for {}", spec(package)),
         })?;
-        admit(cache, path, &package.name, &package.sha256).await?;
+        verify_and_store(cache, path, &package.name, &package.sha256).await?;
         listener(progress(&package.name, package.size, package.size));
     }
     Ok(())
@@ -124,12 +126,12 @@ async fn fetch_archive(
     let to = staging.path().join("archive");
     let name = file_name(&archive.url);
     if let Some(path) = archive.url.strip_prefix("file://") {
-        tokio::fs::copy(path, &to).await.map_err(ArtifactError::file("copied into the cache", path))?;
+        tokio::fs::copy(path, &to).await.map_err(ArtifactError::file("copy", path))?;
     } else {
         let watch = || size_of(&to).map(|size| progress(name, size, 0)).into_iter().collect();
-        reporting(apt.download_url(cache, &archive.url, &to), watch, listener).await?;
+        with_progress(apt.download_url(cache, &archive.url, &to), watch, listener).await?;
     }
-    let size = admit(cache, to, name, &archive.sha256).await?;
+    let size = verify_and_store(cache, to, name, &archive.sha256).await?;
     listener(progress(name, size, size));
     Ok(())
 }
@@ -138,7 +140,7 @@ fn spec(package: &LockedPackage) -> String {
     format!("{}:{}={}", package.name, package.architecture, package.version)
 }
 
-/// The last part of the address: what people know an archive by.
+/// The last path segment of the URL, used as the archive's display name.
 pub(crate) fn file_name(url: &str) -> &str {
     let path = url.split(['?', '#']).next().unwrap_or(url);
     path.rsplit('/').next().unwrap_or(path)
@@ -152,31 +154,31 @@ fn size_of(path: &Path) -> Option<u64> {
     path.metadata().ok().map(|found| found.len())
 }
 
-/// Waits for `work`, and tells the listener now and then what has changed of what `watch` sees.
-async fn reporting<T>(
+/// Awaits `work`, polling `watch` and sending changed progress values to the listener.
+async fn with_progress<T>(
     work: impl Future<Output = T>,
     watch: impl Fn() -> Vec<Progress>,
     listener: Listener<'_>,
 ) -> T {
-    let mut told: BTreeMap<String, u64> = BTreeMap::new();
+    let mut reported: BTreeMap<String, u64> = BTreeMap::new();
     let mut ticks = time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut work = std::pin::pin!(work);
     loop {
         tokio::select! {
             result = &mut work => return result,
-            _ = ticks.tick() => for seen in watch() {
-                if told.insert(seen.artifact.clone(), seen.done) != Some(seen.done) {
-                    listener(seen);
+            _ = ticks.tick() => for observed in watch() {
+                if reported.insert(observed.artifact.clone(), observed.done) != Some(observed.done) {
+                    listener(observed);
                 }
             }
         }
     }
 }
 
-/// The packages that have a file in `folder`, by the names that apt gives them, with path and size.
-fn files_in<'p>(folder: &Path, packages: &'p [LockedPackage]) -> BTreeMap<&'p LockedPackage, (PathBuf, u64)> {
-    let Ok(entries) = folder.read_dir() else { return BTreeMap::new() };
+/// Finds the packages that apt has downloaded into `dir`, with each file's path and current size.
+fn files_in<'p>(dir: &Path, packages: &'p [LockedPackage]) -> BTreeMap<&'p LockedPackage, (PathBuf, u64)> {
+    let Ok(entries) = dir.read_dir() else { return BTreeMap::new() };
     let found = |path: PathBuf| {
         let choice = parse_file_name(path.file_name()?.to_str()?)?;
         let same = |package: &&LockedPackage| {
@@ -190,8 +192,14 @@ fn files_in<'p>(folder: &Path, packages: &'p [LockedPackage]) -> BTreeMap<&'p Lo
     entries.filter_map(Result::ok).filter_map(|entry| found(entry.path())).collect()
 }
 
-async fn admit(cache: &Cache, path: PathBuf, name: &str, wanted: &Digest) -> Result<u64, ArtifactError> {
-    let (cache, artifact, wanted) = (cache.clone(), name.to_owned(), wanted.clone());
-    let hashed = tokio::task::spawn_blocking(move || cache.admit(&artifact, &path, &wanted)).await;
-    hashed.map_err(|_| ArtifactError::Stopped { artifact: name.to_owned() })?.map(|blob| blob.size)
+async fn verify_and_store(
+    cache: &Cache,
+    path: PathBuf,
+    name: &str,
+    expected: &Digest,
+) -> Result<u64, ArtifactError> {
+    let (cache, artifact, expected) = (cache.clone(), name.to_owned(), expected.clone());
+    let hashed =
+        tokio::task::spawn_blocking(move || cache.verify_and_store(&artifact, &path, &expected)).await;
+    hashed.map_err(|_| ArtifactError::Cancelled { artifact: name.to_owned() })?.map(|blob| blob.size)
 }

@@ -1,17 +1,18 @@
-//! Turns what a stack names (Debian packages, archives, files) into content-addressed blobs for the depot.
+//! Turns a stack's sources (Debian packages, tarballs, files) into content-addressed blobs for the artifact
+//! store.
 //!
-//! Three steps, each of which can be repeated at no cost:
+//! There are three idempotent steps:
 //!
 //! ```text
-//! Order ──resolve──▶ LockedPackage (name, version, sha256: goes into castrum.lock)
-//!                      │
-//!                    fetch ──▶ cache/blobs/<sha256>      verified once, renamed in whole
-//!                      │
-//!                    bundle ──▶ one tar.zst for each component, also cache/blobs/<sha256>
+//! ArtifactSpec ──resolve──▶ LockedPackage (name, version, sha256; saved in castrum.lock)
+//!                             │
+//!                           fetch ──▶ cache/blobs/<sha256>, verified once and stored atomically
+//!                             │
+//!                           bundle ──▶ one tar.zst per component, also in cache/blobs/<sha256>
 //! ```
 //!
-//! Nodes never run a package manager: a bundle holds files and nothing that wants to be executed on arrival. What the
-//! packages' own scripts would have done is declared in the stack instead.
+//! Nodes never run a package manager. A bundle contains only files and no maintainer scripts, so the stack
+//! declares the setup that those scripts would do.
 
 mod apt;
 pub mod atomic;
@@ -38,27 +39,27 @@ pub use cache::Cache;
 pub use cache::digest_of;
 pub use error::ArtifactError;
 pub use fetch::fetch;
-pub use release::Lists;
+pub use release::ListFreshness;
 pub use resolve::resolve;
-pub use spec::{Order, orders};
+pub use spec::{ArtifactSpec, artifact_specs};
 
-/// How far the work on one artifact has come.
+/// Progress of downloading, unpacking or packing one artifact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// The component or the package.
+    /// The component or package name.
     pub artifact: String,
-    /// What is being done.
+    /// The current stage.
     pub stage: Stage,
-    /// Bytes done.
+    /// Bytes processed so far.
     pub done: u64,
-    /// Bytes to do; zero when unknown.
+    /// Total bytes; zero if unknown.
     pub total: u64,
 }
 
-/// The kinds of long work.
+/// The stages that report progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// Bytes come in from the archive.
+    /// The file is being downloaded.
     Fetch,
     /// Packages are unpacked and merged.
     Unpack,
@@ -66,5 +67,5 @@ pub enum Stage {
     Pack,
 }
 
-/// Who is told about progress.
+/// A callback that receives progress updates.
 pub type Listener<'a> = &'a (dyn Fn(Progress) + Sync);

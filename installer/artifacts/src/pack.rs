@@ -1,4 +1,4 @@
-//! Writes a bundle: the same tree gives the same bytes, with the same version of the compressor.
+//! Writes a bundle reproducibly: the same tree and the same zstd version produce the same bytes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Read, Write};
@@ -8,22 +8,23 @@ use tar::{Builder, EntryType, Header};
 use super::paths;
 use super::tree::{Node, Spool};
 
-/// Of the cheap levels the one after which size falls slowly.
+/// The zstd level. Higher levels cost more time and save little space.
 pub(crate) const LEVEL: i32 = 3;
 
-/// Writes `nodes` as a compressed tar. `pulse` hears how many bytes of files are done, and may end the work.
+/// Writes `nodes` as a compressed tar. `on_progress` receives the number of file bytes written, and cancels
+/// by returning an error.
 pub(crate) fn write<W: Write>(
     nodes: &BTreeMap<String, Node>,
     spool: &Spool,
     out: W,
-    pulse: &mut dyn FnMut(u64) -> io::Result<()>,
+    on_progress: &mut dyn FnMut(u64) -> io::Result<()>,
 ) -> io::Result<W> {
     let mut builder = Builder::new(zstd::Encoder::new(out, LEVEL)?);
     let mut written: HashMap<u64, &str> = HashMap::new();
     let mut done = 0;
     for (path, node) in nodes {
         match node {
-            Node::Folder { mode } => {
+            Node::Dir { mode } => {
                 let mut header = header(EntryType::Directory, *mode, 0)?;
                 builder.append_data(&mut header, format!("{path}/"), io::empty())?;
             }
@@ -38,7 +39,8 @@ pub(crate) fn write<W: Write>(
                     continue;
                 }
                 let mut header = header(EntryType::Regular, *mode, content.size)?;
-                let counted = Counted { inner: spool.reader(*content), done, pulse: &mut *pulse };
+                let counted =
+                    ProgressReader { inner: spool.reader(*content), done, on_progress: &mut *on_progress };
                 builder.append_data(&mut header, path, counted)?;
                 done += content.size;
                 written.insert(content.id, path);
@@ -48,13 +50,13 @@ pub(crate) fn write<W: Write>(
     builder.into_inner()?.finish()
 }
 
-/// The bytes of files that [`write`] will report.
-pub(crate) fn bytes(nodes: &BTreeMap<String, Node>) -> u64 {
+/// The total number of file bytes that [`write`] will report. Hard links count once.
+pub(crate) fn total_bytes(nodes: &BTreeMap<String, Node>) -> u64 {
     let each: HashMap<u64, u64> = nodes
         .values()
         .filter_map(|node| match node {
             Node::File { content, .. } => Some((content.id, content.size)),
-            Node::Folder { .. } | Node::Link { .. } => None,
+            Node::Dir { .. } | Node::Link { .. } => None,
         })
         .collect();
     each.values().sum()
@@ -73,17 +75,17 @@ fn header(kind: EntryType, mode: u32, size: u64) -> io::Result<Header> {
     Ok(header)
 }
 
-struct Counted<'a, R> {
+struct ProgressReader<'a, R> {
     inner: R,
     done: u64,
-    pulse: &'a mut dyn FnMut(u64) -> io::Result<()>,
+    on_progress: &'a mut dyn FnMut(u64) -> io::Result<()>,
 }
 
-impl<R: Read> Read for Counted<'_, R> {
+impl<R: Read> Read for ProgressReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.done += count as u64;
-        (self.pulse)(self.done)?;
+        (self.on_progress)(self.done)?;
         Ok(count)
     }
 }

@@ -1,29 +1,31 @@
-//! Debian's control paragraphs and the closure over their dependencies (deb-control(5), Debian Policy chapter 7).
+//! Parses Debian control paragraphs and computes dependency closures (deb-control(5), Debian Policy chapter
+//! 7).
 //!
-//! Apt has already chosen which packages go together; the walk here only finds which of the chosen ones a component
-//! needs, given what its node has already.
+//! Apt has already selected a consistent set of packages. This module only finds the subset that a component
+//! needs beyond the packages that the node provides.
 //!
-//! No `deb822` or `debversion` crate is used: they would replace only the splitting of lines, and no version is compared here.
+//! The `deb822` and `debversion` crates are not used: they would replace only the line splitting, and no
+//! versions are compared here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A package that apt chose.
+/// A package version that apt selected.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Choice {
+pub(crate) struct SelectedPackage {
     pub(crate) name: String,
     pub(crate) version: String,
     pub(crate) arch: String,
     pub(crate) size: u64,
 }
 
-impl Choice {
-    /// How apt's command line names exactly this package.
+impl SelectedPackage {
+    /// The `name:arch=version` argument that identifies this package on apt's command line.
     pub(crate) fn spec(&self) -> String {
         format!("{}:{}={}", self.name, self.arch, self.version)
     }
 }
 
-/// What the package lists say about one package.
+/// One package's control paragraph from the package lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Paragraph {
     pub(crate) name: String,
@@ -31,27 +33,28 @@ pub(crate) struct Paragraph {
     pub(crate) arch: String,
     pub(crate) size: u64,
     pub(crate) sha256: String,
-    /// Groups of alternatives, versions and architectures taken off.
+    /// Dependencies as groups of alternatives, without version and architecture qualifiers.
     pub(crate) depends: Vec<Vec<String>>,
     pub(crate) provides: Vec<String>,
 }
 
-/// Reads one line of `apt-get --print-uris`: `'URI' NAME_VERSION_ARCH.deb SIZE [HASH]`.
+/// Parses one line of `apt-get --print-uris`: `'URI' NAME_VERSION_ARCH.deb SIZE [HASH]`.
 ///
-/// The hash is not used: it is an MD5 for some archives and missing for others, whatever stronger ones the lists have.
-pub(crate) fn parse_uri_line(line: &str) -> Option<Choice> {
+/// The hash is ignored. It is an MD5 for some archives and missing for others, even if the lists have a
+/// stronger one.
+pub(crate) fn parse_uri_line(line: &str) -> Option<SelectedPackage> {
     let (_, rest) = line.strip_prefix('\'')?.split_once("' ")?;
-    let mut words = rest.split_ascii_whitespace();
-    let choice = parse_file_name(words.next()?)?;
-    Some(Choice { size: words.next()?.parse().ok()?, ..choice })
+    let mut args = rest.split_ascii_whitespace();
+    let choice = parse_file_name(args.next()?)?;
+    Some(SelectedPackage { size: args.next()?.parse().ok()?, ..choice })
 }
 
-/// Reads the name that apt gives to a downloaded package; what it escapes there is the `:` of an epoch.
-pub(crate) fn parse_file_name(file: &str) -> Option<Choice> {
+/// Parses the file name of a package that apt downloaded. Apt percent-encodes the `:` of an epoch.
+pub(crate) fn parse_file_name(file: &str) -> Option<SelectedPackage> {
     let file = unescape(file.strip_suffix(".deb")?)?;
     let mut parts = file.split('_').map(str::to_owned);
     let (name, version, arch) = (parts.next()?, parts.next()?, parts.next()?);
-    (parts.next().is_none() && !name.is_empty()).then_some(Choice { name, version, arch, size: 0 })
+    (parts.next().is_none() && !name.is_empty()).then_some(SelectedPackage { name, version, arch, size: 0 })
 }
 
 fn unescape(text: &str) -> Option<String> {
@@ -73,7 +76,8 @@ pub(crate) fn parse_paragraphs(text: &str) -> Vec<Paragraph> {
 
 fn parse_paragraph(text: &str) -> Paragraph {
     let mut paragraph = Paragraph::default();
-    // A line that begins with a blank continues its field; none of the fields of interest is ever folded by apt.
+    // A line that starts with a space continues the previous field. Apt never folds the fields that are read
+    // here.
     for (field, value) in
         text.lines().filter(|line| !line.starts_with(' ')).filter_map(|line| line.split_once(':'))
     {
@@ -100,9 +104,10 @@ fn parse_depends(text: &str) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// The packages of `chosen` that `roots` need, themselves among them, when `provided` are there already.
+/// Returns `roots` and their transitive dependencies in `chosen`, skipping dependencies that `provided`
+/// satisfies.
 ///
-/// `Err` names a dependency that nothing in `chosen` satisfies.
+/// `Err` names a dependency that no package in `chosen` satisfies.
 pub(crate) fn closure<'a>(
     chosen: &'a BTreeMap<String, Paragraph>,
     roots: &[String],
@@ -136,13 +141,13 @@ pub(crate) fn closure<'a>(
     Ok(found)
 }
 
-/// The chosen package that is `name`, or stands in for it.
+/// Finds the package in `chosen` that is called `name` or lists `name` under `Provides`.
 fn provider<'a>(chosen: &'a BTreeMap<String, Paragraph>, name: &str) -> Option<&'a str> {
     if let Some((found, _)) = chosen.get_key_value(name) {
         return Some(found);
     }
-    let stands_in = |paragraph: &Paragraph| paragraph.provides.iter().any(|provided| provided == name);
-    chosen.iter().find(|(_, paragraph)| stands_in(paragraph)).map(|(found, _)| found.as_str())
+    let provides_name = |paragraph: &Paragraph| paragraph.provides.iter().any(|provided| provided == name);
+    chosen.iter().find(|(_, paragraph)| provides_name(paragraph)).map(|(found, _)| found.as_str())
 }
 
 #[cfg(test)]
@@ -150,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_print_uris_gives_a_choice() {
+    fn parses_a_print_uris_line() {
         let line = "'http://archive.test/pool/main/z/zlib/zlib1g_1.2.13.dfsg-1_amd64.deb' \
                     zlib1g_1%3a1.2.13.dfsg-1_amd64.deb 86684 MD5Sum:ec42cc09e926444a817ddd913057af67";
         let choice = parse_uri_line(line).unwrap();
@@ -161,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_such_line_gives_nothing() {
+    fn rejects_malformed_print_uris_lines() {
         for line in [
             "",
             "E: Unable to locate package x",
@@ -175,7 +180,7 @@ mod tests {
         }
     }
 
-    const SHOWN: &str = "\
+    const APT_CACHE_OUTPUT: &str = "\
 Package: etcd-server
 Source: etcd (3.4.23-4)
 Version: 3.4.23-4+b4
@@ -211,7 +216,7 @@ Depends: perl-base:any
 
     #[test]
     fn paragraphs_are_read_as_apt_prints_them() {
-        let all = parse_paragraphs(SHOWN);
+        let all = parse_paragraphs(APT_CACHE_OUTPUT);
         assert_eq!(all.len(), 3);
         assert_eq!(all[0].size, 8_438_488);
         assert_eq!(all[0].depends, [vec!["adduser"], vec!["libc6"], vec!["init-system-helpers"]]);
@@ -221,8 +226,8 @@ Depends: perl-base:any
     }
 
     #[test]
-    fn what_is_provided_stays_out_with_what_only_it_needs() {
-        let chosen = chosen(SHOWN);
+    fn closure_omits_provided_packages_and_their_dependencies() {
+        let chosen = chosen(APT_CACHE_OUTPUT);
         let roots = ["etcd-server".to_owned()];
         let names = |provided: &[&str]| {
             closure(&chosen, &roots, &set(provided)).map(|found| found.into_keys().collect::<Vec<_>>())
@@ -230,14 +235,14 @@ Depends: perl-base:any
         assert_eq!(names(&["libc6", "init-system-helpers", "adduser"]).unwrap(), ["etcd-server"]);
         let most = ["libc6", "init-system-helpers", "passwd", "perl-base"];
         assert_eq!(names(&most).unwrap(), ["adduser", "debconf", "etcd-server"]);
-        // A package that is provided also provides what it stands in for.
+        // A provided package also satisfies the virtual packages in its `Provides` field.
         let most = ["libc6", "init-system-helpers", "passwd", "debconf"];
         assert_eq!(names(&most).unwrap(), ["adduser", "etcd-server"]);
         assert_eq!(names(&["libc6"]).unwrap_err(), "etcd-server needs init-system-helpers");
     }
 
     #[test]
-    fn a_virtual_name_is_found_by_its_provider() {
+    fn virtual_package_resolves_to_its_provider() {
         let chosen = chosen("Package: b\nProvides: virtual\n\nPackage: a\nDepends: missing | virtual\n\n");
         let found = closure(&chosen, &["a".to_owned()], &set(&[])).unwrap();
         assert_eq!(found.into_keys().collect::<Vec<_>>(), ["a", "b"]);

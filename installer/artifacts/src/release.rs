@@ -1,52 +1,54 @@
-//! An apt beside the machine's own, for the same archives and another release of the distribution.
+//! Configures apt to take packages from another Debian release in the same archives.
 //!
-//! The machine's sources are taken as they are written, with keys and all, and each suite of the nodes' release gets the same
-//! suite of the other release beside it. Lists and caches are kept in our own cache: nothing of the machine changes.
+//! The local machine's sources are copied with their keys and options. For each suite of the nodes' release,
+//! the matching suite of the other release is added. Package lists go into Castrum's cache, so the machine's
+//! apt state does not change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use castrum_model::os::SUITE;
 
-use super::cache::locked;
+use super::cache::lock_dir;
 use super::{Apt, ArtifactError, Cache};
 
-/// How old package lists may be.
+/// Whether to refresh apt's package lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lists {
-    /// As old as they are; only where there are none they are fetched.
-    Held,
-    /// Those that the archives have now.
+pub enum ListFreshness {
+    /// Use the cached lists, and download them only if there are none.
+    Cached,
+    /// Download the current lists.
     Fresh,
 }
 
 impl Apt {
-    /// The apt that takes packages from `release`; this one, where that is the nodes' own or none is named. Lists of this
-    /// machine's own apt are left to whoever runs `apt-get update` on it.
-    pub async fn of_release(
+    /// Returns an `Apt` that takes packages from `release`, or a clone of `self` for `None` and for the
+    /// nodes' release. The machine's own package lists are never updated; the operator does that with
+    /// `apt-get update`.
+    pub async fn for_release(
         &self,
         cache: &Cache,
         release: Option<&str>,
-        lists: Lists,
+        lists: ListFreshness,
     ) -> Result<Self, ArtifactError> {
         let Some(release) = release.filter(|release| *release != SUITE) else { return Ok(self.clone()) };
-        let folder = cache.release_folder(release)?;
-        let lock = folder.clone();
-        let held = tokio::task::spawn_blocking(move || locked(&lock)).await;
-        let stopped = |_| ArtifactError::Stopped { artifact: release.to_owned() };
-        let _nobody_updates_them = held.map_err(stopped)?.map_err(ArtifactError::file("locked", &folder))?;
-        self.write_sources(cache, release, &folder).await?;
-        let apt = self.with_release(release, &folder);
-        if lists == Lists::Fresh || !folder.join(COMPLETE).exists() {
+        let dir = cache.release_dir(release)?;
+        let lock = dir.clone();
+        let lock_result = tokio::task::spawn_blocking(move || lock_dir(&lock)).await;
+        let stopped = |_| ArtifactError::Cancelled { artifact: release.to_owned() };
+        let _update_lock = lock_result.map_err(stopped)?.map_err(ArtifactError::file("lock", &dir))?;
+        self.write_sources(cache, release, &dir).await?;
+        let apt = self.with_release(release, &dir);
+        if lists == ListFreshness::Fresh || !dir.join(COMPLETE).exists() {
             apt.update(cache).await.map_err(|error| no_release(release, error))?;
-            let mark = folder.join(COMPLETE);
-            fs::write(&mark, "").map_err(ArtifactError::file("written", &mark))?;
+            let mark = dir.join(COMPLETE);
+            fs::write(&mark, "").map_err(ArtifactError::file("write", &mark))?;
         }
         Ok(apt)
     }
 
-    fn with_release(&self, release: &str, folder: &Path) -> Self {
-        let at = |name: &str| folder.join(name).display().to_string();
+    fn with_release(&self, release: &str, dir: &Path) -> Self {
+        let at = |name: &str| dir.join(name).display().to_string();
         [
             ("Dir::Etc::sourcelist", at("none")),
             ("Dir::Etc::sourceparts", at("sources/")),
@@ -54,46 +56,51 @@ impl Apt {
             ("Dir::Cache::pkgcache", at("pkgcache.bin")),
             ("Dir::Cache::srcpkgcache", at("srcpkgcache.bin")),
             ("APT::Default-Release", release.to_owned()),
-            // Our cache may be for nobody but ourselves to read.
+            // Apt's sandbox user may not be allowed to read Castrum's cache.
             ("APT::Sandbox::User", "root".to_owned()),
         ]
         .iter()
         .fold(self.clone(), |apt, (item, value)| apt.with_option(item, value))
     }
 
-    /// The machine's sources with those of `release` beside them.
-    async fn write_sources(&self, cache: &Cache, release: &str, folder: &Path) -> Result<(), ArtifactError> {
+    /// Copies the machine's apt sources into `dir` and adds the suites of `release`.
+    async fn write_sources(&self, cache: &Cache, release: &str, dir: &Path) -> Result<(), ArtifactError> {
         let mut any = false;
         for (at, path) in self.source_files(cache).await?.into_iter().enumerate() {
             let Ok(text) = fs::read_to_string(&path) else { continue };
             let kind =
                 if path.extension().is_some_and(|kind| kind == "sources") { "sources" } else { "list" };
-            let written = if kind == "sources" { stanzas(&text, release) } else { one_lines(&text, release) };
+            let written = if kind == "sources" {
+                add_release_to_deb822(&text, release)
+            } else {
+                add_release_to_one_line_sources(&text, release)
+            };
             any |= written != text;
-            let to = folder.join("sources").join(format!("{at}.{kind}"));
-            fs::write(&to, written).map_err(ArtifactError::file("written", &to))?;
+            let to = dir.join("sources").join(format!("{at}.{kind}"));
+            fs::write(&to, written).map_err(ArtifactError::file("write", &to))?;
         }
         if any { Ok(()) } else { Err(ArtifactError::NoRelease { release: release.to_owned() }) }
     }
 
     async fn source_files(&self, cache: &Cache) -> Result<Vec<PathBuf>, ArtifactError> {
         let args = ["shell", "LIST", "Dir::Etc::sourcelist/f", "PARTS", "Dir::Etc::sourceparts/d"];
-        let said = self.ask(cache, "apt-config", &args).await?;
+        let output = self.query(cache, "apt-config", &args).await?;
         let value = |name: &str| {
-            let line = said.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix("='"));
+            let line = output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix("='"));
             line.and_then(|line| line.strip_suffix('\'')).map(PathBuf::from)
         };
-        let wanted =
+        let is_source_file =
             |path: &PathBuf| path.extension().is_some_and(|kind| kind == "list" || kind == "sources");
-        let parts = value("PARTS").and_then(|folder| folder.read_dir().ok());
-        let parts = parts.into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path())).filter(wanted);
+        let parts = value("PARTS").and_then(|dir| dir.read_dir().ok());
+        let parts =
+            parts.into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path())).filter(is_source_file);
         let mut files: Vec<PathBuf> = parts.collect();
         files.sort();
         Ok(value("LIST").into_iter().chain(files).collect())
     }
 }
 
-/// Says that the lists of a release are whole.
+/// Marker file that exists once a release's package lists are fully downloaded.
 const COMPLETE: &str = "complete";
 
 fn no_release(release: &str, error: ArtifactError) -> ArtifactError {
@@ -107,13 +114,13 @@ fn no_release(release: &str, error: ArtifactError) -> ArtifactError {
 }
 
 /// The suite of `release` that corresponds to a suite of the nodes' release.
-fn beside(suite: &str, release: &str) -> Option<String> {
+fn matching_suite(suite: &str, release: &str) -> Option<String> {
     let rest = suite.strip_prefix(SUITE)?;
     matches!(rest, "" | "-updates" | "-security").then(|| format!("{release}{rest}"))
 }
 
-/// Sources in stanzas (deb822): each suite is followed by its like.
-fn stanzas(text: &str, release: &str) -> String {
+/// Adds the matching suites of `release` to sources in deb822 format.
+fn add_release_to_deb822(text: &str, release: &str) -> String {
     let mut in_suites = false;
     let mut out = String::new();
     for line in text.lines() {
@@ -123,9 +130,9 @@ fn stanzas(text: &str, release: &str) -> String {
         };
         out.push_str(line);
         if in_suites {
-            for like in line.split_whitespace().filter_map(|word| beside(word, release)) {
+            for matching in line.split_whitespace().filter_map(|word| matching_suite(word, release)) {
                 out.push(' ');
-                out.push_str(&like);
+                out.push_str(&matching);
             }
         }
         out.push('\n');
@@ -133,8 +140,8 @@ fn stanzas(text: &str, release: &str) -> String {
     out
 }
 
-/// Sources of a line each: each line is followed by its like.
-fn one_lines(text: &str, release: &str) -> String {
+/// Adds a matching line for `release` after each source in one-line format.
+fn add_release_to_one_line_sources(text: &str, release: &str) -> String {
     let mut out = String::new();
     for line in text.lines() {
         out.push_str(line);
@@ -143,16 +150,16 @@ fn one_lines(text: &str, release: &str) -> String {
             continue;
         }
         let mut found = false;
-        let words = line.split(' ').map(|word| match beside(word, release) {
-            Some(like) if !found => {
+        let args = line.split(' ').map(|word| match matching_suite(word, release) {
+            Some(matching) if !found => {
                 found = true;
-                like
+                matching
             }
             _ => word.to_owned(),
         });
-        let like = words.collect::<Vec<_>>().join(" ");
+        let matching = args.collect::<Vec<_>>().join(" ");
         if found {
-            out.push_str(&like);
+            out.push_str(&matching);
             out.push('\n');
         }
     }
@@ -164,17 +171,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_suite_of_the_nodes_release_has_its_like_beside_it() {
+    fn adds_matching_suites_in_both_source_formats() {
         let text = "# Suites: bookworm\nTypes: deb\nSuites: bookworm bookworm-updates\n  bookworm-security\nComponents: main\n\n\
                     Suites: sid bookworm-backports\n";
         let expected = "# Suites: bookworm\nTypes: deb\nSuites: bookworm bookworm-updates trixie trixie-updates\n  \
                         bookworm-security trixie-security\nComponents: main\n\nSuites: sid bookworm-backports\n";
-        assert_eq!(stanzas(text, "trixie"), expected);
+        assert_eq!(add_release_to_deb822(text, "trixie"), expected);
         let text = "deb [signed-by=/a b=c] http://a.test/debian bookworm main\n#deb http://a.test bookworm main\n\
                     deb http://b.test ./\n";
         let expected = "deb [signed-by=/a b=c] http://a.test/debian bookworm main\n\
                         deb [signed-by=/a b=c] http://a.test/debian trixie main\n\
                         #deb http://a.test bookworm main\ndeb http://b.test ./\n";
-        assert_eq!(one_lines(text, "trixie"), expected);
+        assert_eq!(add_release_to_one_line_sources(text, "trixie"), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! From the names in a stack to exact packages, in two calls of apt for a whole stack.
+//! Resolves a stack's package names to exact versions, normally with two apt invocations for the whole stack.
 
 use std::collections::BTreeMap;
 
@@ -7,87 +7,89 @@ use castrum_model::names::ComponentName;
 use castrum_model::package::LockedPackage;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
-use super::packages::{self, Choice, Paragraph};
-use super::{Apt, ArtifactError, Cache, Lists, Order};
+use super::packages::{self, Paragraph, SelectedPackage};
+use super::{Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness};
 
-/// Apt is one busy thread; more of them at once than this only heat the machine.
+/// Maximum number of concurrent apt solver runs. Each is CPU-bound, and more bring no gain.
 const SOLVERS: usize = 2;
 
-type Solution = BTreeMap<String, Choice>;
+type Solution = BTreeMap<String, SelectedPackage>;
 
-/// Pins the packages of every order, in order of name; archives and files are pinned by the stack itself and get none.
+/// Pins the packages of every spec, sorted by name. Tarball and file sources get an empty list, because the
+/// stack itself pins them.
 ///
-/// All packages of one release are solved together, so that every component sees the same choice; only a stack whose
-/// components exclude each other costs one call for each component.
+/// All packages of a release are solved together, so all components get the same versions. If components
+/// conflict, each one is solved separately.
 pub async fn resolve(
     apt: &Apt,
     cache: &Cache,
-    orders: &BTreeMap<ComponentName, Order>,
-    lists: Lists,
+    specs: &BTreeMap<ComponentName, ArtifactSpec>,
+    lists: ListFreshness,
 ) -> Result<BTreeMap<ComponentName, Vec<LockedPackage>>, ArtifactError> {
-    let mut releases: BTreeMap<Option<String>, BTreeMap<ComponentName, Order>> = BTreeMap::new();
-    for (component, order) in orders {
-        for part in order.parts() {
+    let mut releases: BTreeMap<Option<String>, BTreeMap<ComponentName, ArtifactSpec>> = BTreeMap::new();
+    for (component, spec) in specs {
+        for part in spec.split_by_release() {
             releases.entry(part.release.clone()).or_default().insert(component.clone(), part);
         }
     }
     let mut pinned: BTreeMap<ComponentName, BTreeMap<String, LockedPackage>> = BTreeMap::new();
-    // The nodes' own release is the first.
+    // The nodes' release (`None`) sorts first, so its packages take precedence.
     for (release, parts) in releases {
-        let apt = apt.of_release(cache, release.as_deref(), lists).await?;
+        let apt = apt.for_release(cache, release.as_deref(), lists).await?;
         for (component, packages) in resolve_parts(&apt, cache, &parts).await? {
-            let held = pinned.entry(component).or_default();
+            let by_name = pinned.entry(component).or_default();
             for package in packages {
-                held.entry(package.name.clone()).or_insert(package);
+                by_name.entry(package.name.clone()).or_insert(package);
             }
         }
     }
-    Ok(pinned.into_iter().map(|(component, held)| (component, held.into_values().collect())).collect())
+    Ok(pinned.into_iter().map(|(component, by_name)| (component, by_name.into_values().collect())).collect())
 }
 
 async fn resolve_parts(
     apt: &Apt,
     cache: &Cache,
-    orders: &BTreeMap<ComponentName, Order>,
+    specs: &BTreeMap<ComponentName, ArtifactSpec>,
 ) -> Result<BTreeMap<ComponentName, Vec<LockedPackage>>, ArtifactError> {
-    let chosen = Chosen::of(apt, cache, orders).await?;
+    let chosen = Solutions::solve(apt, cache, specs).await?;
     let mut pinned = BTreeMap::new();
-    for (component, order) in orders {
+    for (component, spec) in specs {
         let mut packages = Vec::new();
-        if let Source::Deb(deb) = &order.source {
+        if let Source::Deb(deb) = &spec.source {
             // Apt also takes `name/suite` and `name=version`.
             let name = |package: &String| package.split(['/', '=']).next().unwrap_or("").to_owned();
             let roots: Vec<String> = deb.packages.iter().map(name).collect();
-            let found = packages::closure(chosen.for_component(component), &roots, &order.provided);
+            let found = packages::closure(chosen.for_component(component), &roots, &spec.provided);
             let missing = |detail| ArtifactError::Unsatisfiable { packages: roots.join(" "), detail };
-            packages = found.map_err(missing)?.into_values().map(locked).collect::<Result<_, _>>()?;
+            packages =
+                found.map_err(missing)?.into_values().map(to_locked_package).collect::<Result<_, _>>()?;
         }
         pinned.insert(component.clone(), packages);
     }
     Ok(pinned)
 }
 
-/// What apt chose, with the paragraph of each package.
-struct Chosen {
-    /// One if all components could be solved together, else one for each component.
+/// The packages that apt selected, with their control paragraphs.
+struct Solutions {
+    /// One solution under `None` if all components were solved together, otherwise one per component.
     solutions: BTreeMap<Option<ComponentName>, BTreeMap<String, Paragraph>>,
-    none: BTreeMap<String, Paragraph>,
+    empty: BTreeMap<String, Paragraph>,
 }
 
-impl Chosen {
-    async fn of(
+impl Solutions {
+    async fn solve(
         apt: &Apt,
         cache: &Cache,
-        orders: &BTreeMap<ComponentName, Order>,
+        specs: &BTreeMap<ComponentName, ArtifactSpec>,
     ) -> Result<Self, ArtifactError> {
-        let wanted: Vec<(ComponentName, Vec<String>)> = orders
+        let requested: Vec<(ComponentName, Vec<String>)> = specs
             .iter()
-            .filter_map(|(component, order)| match &order.source {
+            .filter_map(|(component, spec)| match &spec.source {
                 Source::Deb(deb) => Some((component.clone(), deb.packages.iter().cloned().collect())),
                 Source::Tarball(_) | Source::File(_) => None,
             })
             .collect();
-        let solved = solve_all(apt, cache, wanted).await?;
+        let solved = solve_all(apt, cache, requested).await?;
         let described = describe(apt, cache, &solved).await?;
         let mut solutions = BTreeMap::new();
         for (component, solution) in solved {
@@ -98,29 +100,29 @@ impl Chosen {
             }
             solutions.insert(component, paragraphs);
         }
-        Ok(Self { solutions, none: BTreeMap::new() })
+        Ok(Self { solutions, empty: BTreeMap::new() })
     }
 
     fn for_component(&self, component: &ComponentName) -> &BTreeMap<String, Paragraph> {
         let own = self.solutions.get(&Some(component.clone()));
-        own.or_else(|| self.solutions.get(&None)).unwrap_or(&self.none)
+        own.or_else(|| self.solutions.get(&None)).unwrap_or(&self.empty)
     }
 }
 
 async fn solve_all(
     apt: &Apt,
     cache: &Cache,
-    wanted: Vec<(ComponentName, Vec<String>)>,
+    requested: Vec<(ComponentName, Vec<String>)>,
 ) -> Result<BTreeMap<Option<ComponentName>, Solution>, ArtifactError> {
-    if wanted.is_empty() {
+    if requested.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let mut all: Vec<String> = wanted.iter().flat_map(|(_, packages)| packages.clone()).collect();
+    let mut all: Vec<String> = requested.iter().flat_map(|(_, packages)| packages.clone()).collect();
     all.sort_unstable();
     all.dedup();
     match solve(apt, cache, &all).await {
-        Err(ArtifactError::Unsatisfiable { .. }) if wanted.len() > 1 => {
-            let each = wanted.into_iter().map(|(component, packages)| async move {
+        Err(ArtifactError::Unsatisfiable { .. }) if requested.len() > 1 => {
+            let each = requested.into_iter().map(|(component, packages)| async move {
                 solve(apt, cache, &packages).await.map(|solution| (Some(component), solution))
             });
             stream::iter(each).buffer_unordered(SOLVERS).try_collect().await
@@ -135,13 +137,14 @@ async fn solve(apt: &Apt, cache: &Cache, packages: &[String]) -> Result<Solution
     Ok(choices.map(|choice| (choice.name.clone(), choice)).collect())
 }
 
-/// The paragraph of every package of the solutions, in one call.
+/// Fetches the control paragraph of every solved package with one `apt-cache show`.
 async fn describe(
     apt: &Apt,
     cache: &Cache,
     solved: &BTreeMap<Option<ComponentName>, Solution>,
-) -> Result<BTreeMap<Choice, Paragraph>, ArtifactError> {
-    let mut specs: Vec<String> = solved.values().flat_map(BTreeMap::values).map(Choice::spec).collect();
+) -> Result<BTreeMap<SelectedPackage, Paragraph>, ArtifactError> {
+    let mut specs: Vec<String> =
+        solved.values().flat_map(BTreeMap::values).map(SelectedPackage::spec).collect();
     specs.sort_unstable();
     specs.dedup();
     if specs.is_empty() {
@@ -150,8 +153,9 @@ async fn describe(
     let shown = apt.show(cache, &specs).await?;
     let mut described = BTreeMap::new();
     for paragraph in packages::parse_paragraphs(&shown) {
-        // Two archives may have the same version with other bytes; the size tells which one apt chose.
-        let choice = Choice {
+        // Two archives may have different builds of the same version. The size identifies the build that apt
+        // selected.
+        let choice = SelectedPackage {
             name: paragraph.name.clone(),
             version: paragraph.version.clone(),
             arch: paragraph.arch.clone(),
@@ -162,7 +166,7 @@ async fn describe(
     Ok(described)
 }
 
-fn locked(paragraph: &Paragraph) -> Result<LockedPackage, ArtifactError> {
+fn to_locked_package(paragraph: &Paragraph) -> Result<LockedPackage, ArtifactError> {
     let Paragraph { name, version, arch, size, sha256, .. } = paragraph;
     let sha256 = sha256
         .parse()
@@ -171,6 +175,6 @@ fn locked(paragraph: &Paragraph) -> Result<LockedPackage, ArtifactError> {
     Ok(LockedPackage { name, version, architecture, sha256, size: *size })
 }
 
-fn no_digest(choice: &Choice) -> ArtifactError {
+fn no_digest(choice: &SelectedPackage) -> ArtifactError {
     ArtifactError::NoDigest { name: choice.name.clone(), version: choice.version.clone() }
 }

@@ -2,59 +2,62 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::StackChoice;
+use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::{DebSource, Source, Stack, StackFiles};
 use castrum_model::names::{ComponentName, Digest};
 
 use super::ArtifactError;
 
-/// A source, complete in itself.
+/// All inputs needed to resolve and bundle one component.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Order {
+pub struct ArtifactSpec {
     /// The source as the stack declares it.
     pub source: Source,
-    /// Packages that a node's operating system brings; they and what only they need stay out.
+    /// Packages that the node's operating system provides. Bundles omit them and the dependencies that only
+    /// they need.
     pub provided: BTreeSet<String>,
-    /// The text of a file source; empty for the others.
+    /// The content of a file source; empty for other sources.
     pub content: String,
-    /// The release that packages are taken from; `None`: the nodes' own. What is pinned stays pinned when another is named.
+    /// The Debian release to take packages from; `None` means the nodes' release. Changing it does not
+    /// invalidate existing pins.
     pub release: Option<String>,
 }
 
-impl Order {
-    /// What this is pinned by: another digest means that the component is resolved anew.
+impl ArtifactSpec {
+    /// The digest that the lock file stores with the pins. If it changes, the component is resolved again.
     pub fn digest(&self) -> Digest {
-        // What the whole stack provides only matters to packages.
+        // The provided packages affect only Debian package sources.
         let provided = matches!(self.source, Source::Deb(_)).then_some(&self.provided);
         let all = (&self.source, provided, &self.content);
-        Digest::of(&serde_json::to_vec(&all).expect("an order is plain data"))
+        Digest::of(&serde_json::to_vec(&all).expect("an artifact spec serializes to JSON"))
     }
 
-    /// What is to be resolved from which release: one part, or two where some packages are always the nodes' own. Of what
-    /// both bring, the first counts.
-    pub(crate) fn parts(&self) -> Vec<Self> {
+    /// Splits the spec by Debian release. Returns two specs if `native` packages must come from the nodes'
+    /// release, otherwise one. If both resolve the same package, the first spec wins.
+    pub(crate) fn split_by_release(&self) -> Vec<Self> {
         let (Source::Deb(deb), Some(release)) = (&self.source, &self.release) else {
             return vec![self.clone()];
         };
         let also = deb.also.get(release).into_iter().flatten();
         let others = deb.packages.difference(&deb.native).chain(also).cloned().collect();
-        let of = |packages| Source::Deb(DebSource { packages, ..deb.clone() });
+        let source_for = |packages| Source::Deb(DebSource { packages, ..deb.clone() });
         let provided = self.provided.union(&deb.native).cloned().collect();
-        let rest = Self { source: of(others), provided, ..self.clone() };
+        let rest = Self { source: source_for(others), provided, ..self.clone() };
         if deb.native.is_empty() {
             return vec![rest];
         }
-        vec![Self { source: of(deb.native.clone()), release: None, ..self.clone() }, rest]
+        vec![Self { source: source_for(deb.native.clone()), release: None, ..self.clone() }, rest]
     }
 }
 
-/// The orders of all components of `stack` that have files; `files` is the stack's folder.
-pub fn orders(
+/// Returns the spec of each component of `stack` that has a source. `files` is the content of the stack
+/// directory.
+pub fn artifact_specs(
     stack: &Stack,
     files: &StackFiles,
-    choice: &StackChoice,
-) -> Result<BTreeMap<ComponentName, Order>, ArtifactError> {
-    let mut orders = BTreeMap::new();
+    choice: &StackConfig,
+) -> Result<BTreeMap<ComponentName, ArtifactSpec>, ArtifactError> {
+    let mut artifact_specs = BTreeMap::new();
     for (name, component) in &stack.components {
         let Some(source) = &component.source else { continue };
         let (mut provided, mut content) = (stack.provided.clone(), String::new());
@@ -68,7 +71,7 @@ pub fn orders(
         }
         let release = choice.release_of(name.as_str()).filter(|_| matches!(source, Source::Deb(_)));
         let (source, release) = (source.clone(), release.map(str::to_owned));
-        orders.insert(name.clone(), Order { source, provided, content, release });
+        artifact_specs.insert(name.clone(), ArtifactSpec { source, provided, content, release });
     }
-    Ok(orders)
+    Ok(artifact_specs)
 }

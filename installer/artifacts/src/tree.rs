@@ -1,7 +1,8 @@
-//! The files of one bundle while it is put together: an index in memory, the bytes in one nameless file on disk.
+//! The file tree of a bundle under construction: an index in memory, and the content in one anonymous
+//! temporary file (the spool).
 //!
-//! Packages come in their own order and a bundle is written in order of path, so the bytes have to wait somewhere; the
-//! nameless file costs no memory and leaves nothing behind, however the process ends.
+//! Packages arrive in any order but a bundle is written in path order, so the content must be buffered. An
+//! anonymous file needs no memory and disappears however the process ends.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -10,20 +11,20 @@ use std::os::unix::fs::FileExt as _;
 
 use super::paths;
 
-/// More than this in one bundle is no bundle but an attack, or a mistake.
+/// Size limit of a bundle. A larger one indicates an attack or a mistake.
 const MAX_BYTES: u64 = 8 << 30;
 const MAX_NODES: usize = 1_000_000;
 const SET_ID: u32 = 0o6000;
 
-/// What one path holds.
+/// The directory, file or symlink at one path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Node {
-    Folder { mode: u32 },
+    Dir { mode: u32 },
     File { mode: u32, content: Content },
     Link { destination: String },
 }
 
-/// Bytes in the spool. Two paths with the same id are hard links of one file.
+/// A byte range in the spool. Two paths with the same `id` are hard links to one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Content {
     pub(crate) id: u64,
@@ -31,7 +32,7 @@ pub(crate) struct Content {
     pub(crate) size: u64,
 }
 
-/// Which paths a bundle is to hold.
+/// Patterns that select the paths of a bundle.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Filter {
     pub(crate) keep: Vec<String>,
@@ -39,22 +40,22 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    fn wants(&self, path: &str) -> bool {
-        let any = |patterns: &[String]| patterns.iter().any(|pattern| paths::under(pattern, path));
+    fn includes(&self, path: &str) -> bool {
+        let any = |patterns: &[String]| patterns.iter().any(|pattern| paths::matches_prefix(pattern, path));
         (self.keep.is_empty() || any(&self.keep)) && !any(&self.drop)
     }
 }
 
-/// Why something cannot become part of a tree.
+/// Why an entry cannot be added to a tree.
 #[derive(Debug)]
-pub(crate) enum Objection {
-    /// It breaks a rule.
+pub(crate) enum EntryError {
+    /// The entry violates the given rule.
     Rule(&'static str),
-    /// Another package has brought something else; this is its name.
+    /// The named package already added different content at this path.
     Conflict(String),
-    /// Its bytes cannot be read.
+    /// The entry's content cannot be read.
     Read(io::Error),
-    /// Its bytes cannot be kept.
+    /// The spool cannot be written or read.
     Spool(io::Error),
 }
 
@@ -63,9 +64,10 @@ pub(crate) struct Tree {
     filter: Filter,
     packages: Vec<String>,
     nodes: BTreeMap<String, (Node, usize)>,
-    /// All files of the package at hand, also those that the filter leaves out: a hard link may name any of them.
+    /// All files of the current package, including filtered ones, because a hard link may refer to any of
+    /// them.
     current: HashMap<String, (u32, Content)>,
-    /// Folders that hold something in some package, whether or not the filter leaves it in.
+    /// Directories that are not empty in some package, before filtering.
     parents: HashSet<String>,
     spool: Spool,
 }
@@ -83,62 +85,63 @@ impl Tree {
         }
     }
 
-    /// What is added from now on comes from `package`.
+    /// Starts a new package. Entries added from now on are attributed to `package`.
     pub(crate) fn begin(&mut self, package: &str) {
         self.packages.push(package.to_owned());
         self.current.clear();
     }
 
-    pub(crate) fn add_folder(&mut self, path: String, mode: u32) -> Result<(), Objection> {
-        self.place(path, Node::Folder { mode: mode & 0o1777 })
+    pub(crate) fn add_dir(&mut self, path: String, mode: u32) -> Result<(), EntryError> {
+        self.insert(path, Node::Dir { mode: mode & 0o1777 })
     }
 
-    /// Adds a file with what `bytes` gives, and says how much that was.
-    pub(crate) fn add_file(&mut self, path: String, mode: u32, bytes: impl Read) -> Result<u64, Objection> {
-        let content = self.spool.take(bytes)?;
+    /// Adds a file with the content of `bytes`, and returns its size.
+    pub(crate) fn add_file(&mut self, path: String, mode: u32, bytes: impl Read) -> Result<u64, EntryError> {
+        let content = self.spool.append(bytes)?;
         self.current.insert(path.clone(), (mode, content));
-        self.place(path, Node::File { mode: mode & 0o7777, content })?;
+        self.insert(path, Node::File { mode: mode & 0o7777, content })?;
         Ok(content.size)
     }
 
-    pub(crate) fn add_hard_link(&mut self, path: String, target: &str) -> Result<(), Objection> {
+    pub(crate) fn add_hard_link(&mut self, path: String, target: &str) -> Result<(), EntryError> {
         let found = self.current.get(target).copied();
-        let (mode, content) = found.ok_or(Objection::Rule("is a hard link to nothing before it"))?;
+        let (mode, content) =
+            found.ok_or(EntryError::Rule("is a hard link to a file that does not precede it"))?;
         self.current.insert(path.clone(), (mode, content));
-        self.place(path, Node::File { mode: mode & 0o7777, content })
+        self.insert(path, Node::File { mode: mode & 0o7777, content })
     }
 
-    pub(crate) fn add_link(&mut self, path: String, destination: String) -> Result<(), Objection> {
-        self.place(path, Node::Link { destination })
+    pub(crate) fn add_link(&mut self, path: String, destination: String) -> Result<(), EntryError> {
+        self.insert(path, Node::Link { destination })
     }
 
-    fn place(&mut self, path: String, node: Node) -> Result<(), Objection> {
+    fn insert(&mut self, path: String, node: Node) -> Result<(), EntryError> {
         let parent = paths::parent(&path);
         if !self.parents.contains(parent) {
             self.parents.insert(parent.to_owned());
         }
-        if !self.filter.wants(&path) {
+        if !self.filter.includes(&path) {
             return Ok(());
         }
         if let Node::File { mode, .. } = node
             && mode & SET_ID != 0
         {
-            return Err(Objection::Rule("has a setuid or setgid bit"));
+            return Err(EntryError::Rule("has a setuid or setgid bit"));
         }
         let origin = self.packages.len().saturating_sub(1);
-        let Some((there, first)) = self.nodes.get(&path) else {
+        let Some((existing, first)) = self.nodes.get(&path) else {
             self.nodes.insert(path, (node, origin));
-            return if self.nodes.len() > MAX_NODES { Err(Objection::Rule(TOO_MUCH)) } else { Ok(()) };
+            return if self.nodes.len() > MAX_NODES { Err(EntryError::Rule(TOO_LARGE)) } else { Ok(()) };
         };
-        if self.same(there, &node).map_err(Objection::Spool)? {
+        if self.same(existing, &node).map_err(EntryError::Spool)? {
             return Ok(());
         }
-        Err(Objection::Conflict(self.packages[*first].clone()))
+        Err(EntryError::Conflict(self.packages[*first].clone()))
     }
 
     fn same(&self, one: &Node, other: &Node) -> io::Result<bool> {
         match (one, other) {
-            (Node::Folder { .. }, Node::Folder { .. }) => Ok(true),
+            (Node::Dir { .. }, Node::Dir { .. }) => Ok(true),
             (Node::File { mode: one_mode, content: one }, Node::File { mode, content }) => {
                 Ok(one_mode == mode && self.spool.same(*one, *content)?)
             }
@@ -146,81 +149,82 @@ impl Tree {
         }
     }
 
-    /// Every file, with a reader of its content and the package that brings it.
+    /// Every file's path, content reader and package name.
     pub(crate) fn files(&self) -> impl Iterator<Item = (&str, SpoolReader<'_>, &str)> {
         self.nodes.iter().filter_map(|(path, (node, origin))| match node {
             Node::File { content, .. } => {
                 Some((path.as_str(), self.spool.reader(*content), self.packages[*origin].as_str()))
             }
-            Node::Folder { .. } | Node::Link { .. } => None,
+            Node::Dir { .. } | Node::Link { .. } => None,
         })
     }
 
-    /// The first path that lies below something that is not a folder, with the packages of both.
-    pub(crate) fn misplaced(&self) -> Option<(&str, &str, &str)> {
+    /// Finds the first path with an ancestor that is not a directory. Returns the path, the ancestor's
+    /// package and the path's package.
+    pub(crate) fn find_path_below_non_dir(&self) -> Option<(&str, &str, &str)> {
         self.nodes.iter().find_map(|(path, (_, below))| {
             let (_, above) = paths::ancestors(path)
                 .filter_map(|above| self.nodes.get(above))
-                .find(|(node, _)| !matches!(node, Node::Folder { .. }))?;
+                .find(|(node, _)| !matches!(node, Node::Dir { .. }))?;
             Some((path.as_str(), self.packages[*above].as_str(), self.packages[*below].as_str()))
         })
     }
 
-    /// Adds a link that the stack declares; its target is relative to the folder of the link.
-    pub(crate) fn declare(&mut self, path: &str, target: &str) -> Result<(), &'static str> {
-        let path = paths::member(path.as_bytes(), 0)?.ok_or("is the bundle itself")?;
+    /// Adds a symlink that the stack declares. `target` is relative to the symlink's directory.
+    pub(crate) fn add_declared_link(&mut self, path: &str, target: &str) -> Result<(), &'static str> {
+        let path = paths::normalize_entry_path(path.as_bytes(), 0)?.ok_or("is the bundle root")?;
         let destination = paths::destination(&path, target)?;
         if self.nodes.contains_key(&path) {
-            return Err("stands in the way of what a package brings");
+            return Err("conflicts with a path from a package");
         }
-        if paths::ancestors(&path)
-            .any(|above| self.nodes.get(above).is_some_and(|(node, _)| !is_folder(node)))
-        {
-            return Err("lies below something that is not a folder");
+        if paths::ancestors(&path).any(|above| self.nodes.get(above).is_some_and(|(node, _)| !is_dir(node))) {
+            return Err("has a parent that is not a directory");
         }
         self.nodes.insert(path, (Node::Link { destination: destination.clone() }, 0));
-        if self.exists(&destination, 0) { Ok(()) } else { Err("leads to nothing in the bundle") }
+        if self.exists(&destination, 0) { Ok(()) } else { Err("has no target in the bundle") }
     }
 
-    /// The nodes to write, in order of path: links that lead nowhere left out, folders where they are needed.
+    /// Returns the entries to write in path order, without dangling symlinks and with all required parent
+    /// directories.
     pub(crate) fn finish(mut self) -> (BTreeMap<String, Node>, Spool) {
-        self.leave_out_lost_links();
+        self.remove_dangling_links();
         let Self { nodes, parents, spool, .. } = self;
-        let (folders, mut kept): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            nodes.into_iter().map(|(path, (node, _))| (path, node)).partition(|(_, node)| is_folder(node));
-        // A folder that its package brings empty is wanted for itself, any other for what is in it.
-        let bare = folders.keys().filter(|path| !parents.contains(*path));
+        let (dirs, mut entries): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            nodes.into_iter().map(|(path, (node, _))| (path, node)).partition(|(_, node)| is_dir(node));
+        // Keeps directories that a package ships empty. Other directories stay only if they still have
+        // content.
+        let bare = dirs.keys().filter(|path| !parents.contains(*path));
         let mut needed: BTreeSet<String> = bare.cloned().collect();
-        for path in kept.keys().chain(&needed.clone()) {
+        for path in entries.keys().chain(&needed.clone()) {
             needed.extend(paths::ancestors(path).map(str::to_owned));
         }
         for path in needed {
-            let folder = folders.get(&path).cloned().unwrap_or(Node::Folder { mode: 0o755 });
-            kept.insert(path, folder);
+            let dir = dirs.get(&path).cloned().unwrap_or(Node::Dir { mode: 0o755 });
+            entries.insert(path, dir);
         }
-        (kept, spool)
+        (entries, spool)
     }
 
-    /// Leaving one out may take another one's target, so it goes on until none is lost.
-    fn leave_out_lost_links(&mut self) {
+    /// Removes dangling symlinks. Repeats until none is left, because one removal can break another symlink.
+    fn remove_dangling_links(&mut self) {
         loop {
-            let lost: Vec<String> = self
+            let dangling: Vec<String> = self
                 .nodes
                 .iter()
-                .filter(|(_, (node, _))| self.is_lost(node))
+                .filter(|(_, (node, _))| self.is_dangling(node))
                 .map(|(path, _)| path.clone())
                 .collect();
-            if lost.is_empty() {
+            if dangling.is_empty() {
                 return;
             }
-            for path in &lost {
-                tracing::debug!(path, "left out of the bundle: the link leads out of it or to nothing");
+            for path in &dangling {
+                tracing::debug!(path, "omitting a dangling symlink from the bundle");
                 self.nodes.remove(path);
             }
         }
     }
 
-    fn is_lost(&self, node: &Node) -> bool {
+    fn is_dangling(&self, node: &Node) -> bool {
         matches!(node, Node::Link { destination } if !self.exists(destination, 0))
     }
 
@@ -229,13 +233,13 @@ impl Tree {
         self.nodes.range(prefix.clone()..).next().is_some_and(|(next, _)| next.starts_with(&prefix))
     }
 
-    /// Whether `path` leads to something, links followed as the kernel would with the bundle as its root.
+    /// Whether `path` exists, following symlinks as the kernel would with the bundle as the root directory.
     fn exists(&self, path: &str, depth: u32) -> bool {
-        self.real(path, depth)
+        self.canonicalize(path, depth)
             .is_some_and(|real| real.is_empty() || self.nodes.contains_key(&real) || self.has_children(&real))
     }
 
-    fn real(&self, path: &str, depth: u32) -> Option<String> {
+    fn canonicalize(&self, path: &str, depth: u32) -> Option<String> {
         // The kernel's own limit (path_resolution(7)).
         if depth > 40 {
             return None;
@@ -244,7 +248,7 @@ impl Tree {
         for part in path.split('/').filter(|part| !part.is_empty()) {
             let next = if real.is_empty() { part.to_owned() } else { format!("{real}/{part}") };
             real = match self.nodes.get(&next) {
-                Some((Node::Link { destination }, _)) => self.real(destination, depth + 1)?,
+                Some((Node::Link { destination }, _)) => self.canonicalize(destination, depth + 1)?,
                 _ => next,
             };
         }
@@ -252,13 +256,13 @@ impl Tree {
     }
 }
 
-const TOO_MUCH: &str = "makes the bundle larger than any component should be";
+const TOO_LARGE: &str = "exceeds the size or file count limit of a bundle";
 
-fn is_folder(node: &Node) -> bool {
-    matches!(node, Node::Folder { .. })
+fn is_dir(node: &Node) -> bool {
+    matches!(node, Node::Dir { .. })
 }
 
-/// The bytes of all files, one after the other.
+/// A temporary file that holds the concatenated content of all files.
 pub(crate) struct Spool {
     file: File,
     end: u64,
@@ -267,7 +271,7 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    fn take(&mut self, mut bytes: impl Read) -> Result<Content, Objection> {
+    fn append(&mut self, mut bytes: impl Read) -> Result<Content, EntryError> {
         let (id, offset) = (self.next, self.end);
         self.next += 1;
         loop {
@@ -275,12 +279,12 @@ impl Spool {
                 Ok(0) => return Ok(Content { id, offset, size: self.end - offset }),
                 Ok(count) => count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => return Err(Objection::Read(error)),
+                Err(error) => return Err(EntryError::Read(error)),
             };
-            self.file.write_all(&self.buffer[..count]).map_err(Objection::Spool)?;
+            self.file.write_all(&self.buffer[..count]).map_err(EntryError::Spool)?;
             self.end += count as u64;
             if self.end > MAX_BYTES {
-                return Err(Objection::Rule(TOO_MUCH));
+                return Err(EntryError::Rule(TOO_LARGE));
             }
         }
     }

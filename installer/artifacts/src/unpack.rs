@@ -1,4 +1,5 @@
-//! Reads packages and archives into a [`Tree`]: files only, scripts never, and nothing that could reach out of it.
+//! Unpacks packages and tarballs into a [`Tree`]. Ignores maintainer scripts and rejects entries that could
+//! escape the tree.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -8,15 +9,15 @@ use std::process::{Child, Command, Stdio};
 
 use tar::{Archive, Entry, EntryType};
 
-use super::tree::{Objection, Tree};
+use super::tree::{EntryError, Tree};
 use super::{ArtifactError, paths};
 
-/// How the members of an archive are named.
+/// How an archive's entry paths map to bundle paths.
 #[derive(Clone, Copy)]
-pub(crate) enum Naming {
-    /// From the root of a Debian system.
+pub(crate) enum PathMapping {
+    /// Paths are relative to the root of a Debian system.
     Debian,
-    /// With so many leading folders to take off.
+    /// This many leading directories are stripped.
     Strip(u32),
 }
 
@@ -25,7 +26,7 @@ pub(crate) fn add_deb(tree: &mut Tree, package: &str, path: &Path) -> Result<(),
     let mut command = Command::new("dpkg-deb");
     command.arg("--fsys-tarfile").arg(path).stdin(Stdio::null());
     let stream = Stream::from_program(command)?;
-    add_stream(tree, package, stream, Naming::Debian)
+    add_stream(tree, package, stream, PathMapping::Debian)
 }
 
 /// Adds the files of the archive at `path`: a tar, plain or compressed with gzip, xz, bzip2 or zstd.
@@ -55,57 +56,58 @@ pub(crate) fn add_archive(
     } else {
         Stream { reader: Box::new(file), child: None }
     };
-    add_stream(tree, package, stream, Naming::Strip(strip))
+    add_stream(tree, package, stream, PathMapping::Strip(strip))
 }
 
-/// Bytes of a tar, and the program that they come from.
+/// An uncompressed tar stream, and the child process that produces it, if any.
 struct Stream {
     reader: Box<dyn Read>,
-    child: Option<Running>,
+    child: Option<ChildGuard>,
 }
 
 impl Stream {
     fn from_program(mut command: Command) -> Result<Self, ArtifactError> {
         let program = command.get_program().to_string_lossy().into_owned();
-        let failed = |source| ArtifactError::Program { program: program.clone(), source };
+        let failed = |source| ArtifactError::Spawn { program: program.clone(), source };
         let spawned = command.env("LC_ALL", "C").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = spawned.map_err(failed)?;
         let output = child.stdout.take();
-        let child = Running(child);
+        let child = ChildGuard(child);
         let output = output.ok_or_else(|| failed(io::ErrorKind::BrokenPipe.into()))?;
         Ok(Self { reader: Box::new(output), child: Some(child) })
     }
 
-    /// Reads what is left, so that the program can end by itself, and returns its complaint if it has one.
+    /// Drains the stream so that the child process can exit. Returns an error message if reading or the
+    /// process failed.
     fn finish(mut self) -> Option<String> {
         let drained = io::copy(&mut self.reader, &mut io::sink());
         let Some(mut child) = self.child.take() else { return drained.err().map(|error| error.to_string()) };
-        child.complaint()
+        child.wait_for_error()
     }
 }
 
-/// A program that does not outlive its reader.
-struct Running(Child);
+/// A child process that is killed on drop.
+struct ChildGuard(Child);
 
-impl Running {
-    fn complaint(&mut self) -> Option<String> {
-        let mut said = String::new();
+impl ChildGuard {
+    fn wait_for_error(&mut self) -> Option<String> {
+        let mut stderr = String::new();
         if let Some(pipe) = self.0.stderr.take() {
-            // What cannot be read is not reported; the exit status still is.
-            let _ = pipe.take(4096).read_to_string(&mut said);
+            // If stderr is unreadable, the exit status is reported instead.
+            let _ = pipe.take(4096).read_to_string(&mut stderr);
         }
         match self.0.wait() {
             Ok(status) if status.success() => None,
-            Ok(status) if said.trim().is_empty() => Some(status.to_string()),
-            Ok(_) => Some(said.trim().replace('\n', "; ")),
+            Ok(status) if stderr.trim().is_empty() => Some(status.to_string()),
+            Ok(_) => Some(stderr.trim().replace('\n', "; ")),
             Err(error) => Some(error.to_string()),
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // Both fail only for a program that has ended and was waited for.
+        // Both calls fail only if the process has already been reaped.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -115,17 +117,17 @@ fn add_stream(
     tree: &mut Tree,
     package: &str,
     mut stream: Stream,
-    naming: Naming,
+    naming: PathMapping,
 ) -> Result<(), ArtifactError> {
     tree.begin(package);
-    match add_members(tree, package, &mut stream.reader, naming) {
+    match add_entries(tree, package, &mut stream.reader, naming) {
         Err(ArtifactError::Corrupt { package, detail }) => {
-            // The program's own words say more than the tar reader's about a stream that broke off.
-            let complaint = stream.child.take().and_then(|mut child| {
+            // For a truncated stream, the child's stderr is more informative than the tar reader's error.
+            let child_error = stream.child.take().and_then(|mut child| {
                 drop(stream.reader);
-                child.complaint()
+                child.wait_for_error()
             });
-            Err(ArtifactError::Corrupt { package, detail: complaint.unwrap_or(detail) })
+            Err(ArtifactError::Corrupt { package, detail: child_error.unwrap_or(detail) })
         }
         Err(error) => Err(error),
         Ok(()) => match stream.finish() {
@@ -135,11 +137,11 @@ fn add_stream(
     }
 }
 
-fn add_members(
+fn add_entries(
     tree: &mut Tree,
     package: &str,
     reader: &mut dyn Read,
-    naming: Naming,
+    naming: PathMapping,
 ) -> Result<(), ArtifactError> {
     let corrupt =
         |error: io::Error| ArtifactError::Corrupt { package: package.to_owned(), detail: error.to_string() };
@@ -152,63 +154,69 @@ fn add_members(
             continue;
         }
         let shown = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        add_member(tree, &mut entry, naming).map_err(|objection| match objection {
-            Objection::Read(error) => corrupt(error),
-            Objection::Spool(source) => ArtifactError::Spool { source },
-            Objection::Rule(why) => ArtifactError::Refused { package: package.to_owned(), path: shown, why },
-            Objection::Conflict(first) => {
+        add_entry(tree, &mut entry, naming).map_err(|entry_error| match entry_error {
+            EntryError::Read(error) => corrupt(error),
+            EntryError::Spool(source) => ArtifactError::Spool { source },
+            EntryError::Rule(why) => {
+                ArtifactError::ForbiddenEntry { package: package.to_owned(), path: shown, why }
+            }
+            EntryError::Conflict(first) => {
                 ArtifactError::Conflict { path: shown, first, second: package.to_owned() }
             }
         })?;
     }
     if members == 0 {
-        let detail = "there is no archive in it".to_owned();
+        let detail = "the file contains no tar entries".to_owned();
         return Err(ArtifactError::Corrupt { package: package.to_owned(), detail });
     }
     Ok(())
 }
 
-fn add_member(tree: &mut Tree, entry: &mut Entry<'_, impl Read>, naming: Naming) -> Result<(), Objection> {
+fn add_entry(
+    tree: &mut Tree,
+    entry: &mut Entry<'_, impl Read>,
+    naming: PathMapping,
+) -> Result<(), EntryError> {
     let Some(original) = naming.path(&entry.path_bytes())? else { return Ok(()) };
-    let path = naming.place(&original);
-    let mode = entry.header().mode().map_err(Objection::Read)?;
+    let path = naming.bundle_path(&original);
+    let mode = entry.header().mode().map_err(EntryError::Read)?;
     match entry.header().entry_type() {
-        // The root's own folders, which a merged `/usr` turns into links.
+        // Skips top-level symlinks such as `bin`, which a merged `/usr` makes redundant.
         EntryType::Symlink if path != original && !original.contains('/') => Ok(()),
-        EntryType::Directory => tree.add_folder(path, mode),
+        EntryType::Directory => tree.add_dir(path, mode),
         EntryType::Symlink => {
             let target = link_target(entry)?;
-            let target = std::str::from_utf8(&target).map_err(|_| Objection::Rule("is not UTF-8"))?;
-            let destination = paths::destination(&original, target).map_err(Objection::Rule)?;
-            tree.add_link(path, naming.place(&destination))
+            let target = std::str::from_utf8(&target).map_err(|_| EntryError::Rule("is not UTF-8"))?;
+            let destination = paths::destination(&original, target).map_err(EntryError::Rule)?;
+            tree.add_link(path, naming.bundle_path(&destination))
         }
         EntryType::Link => {
             let target = naming.path(&link_target(entry)?)?;
-            let target = target.ok_or(Objection::Rule("is a hard link to nothing"))?;
-            tree.add_hard_link(path, &naming.place(&target))
+            let target = target.ok_or(EntryError::Rule("is a hard link without a target"))?;
+            tree.add_hard_link(path, &naming.bundle_path(&target))
         }
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             let size = entry.size();
             if tree.add_file(path, mode, entry)? == size {
                 Ok(())
             } else {
-                Err(Objection::Read(io::ErrorKind::UnexpectedEof.into()))
+                Err(EntryError::Read(io::ErrorKind::UnexpectedEof.into()))
             }
         }
-        _ => Err(Objection::Rule("is a device, a pipe or of an unknown kind")),
+        _ => Err(EntryError::Rule("is a device, a pipe or an unknown file type")),
     }
 }
 
-impl Naming {
-    fn path(self, name: &[u8]) -> Result<Option<String>, Objection> {
+impl PathMapping {
+    fn path(self, name: &[u8]) -> Result<Option<String>, EntryError> {
         let strip = match self {
             Self::Debian => 0,
             Self::Strip(count) => count,
         };
-        paths::member(name, strip).map_err(Objection::Rule)
+        paths::normalize_entry_path(name, strip).map_err(EntryError::Rule)
     }
 
-    fn place(self, path: &str) -> String {
+    fn bundle_path(self, path: &str) -> String {
         match self {
             Self::Debian => paths::merged_usr(path),
             Self::Strip(_) => path.to_owned(),
@@ -216,6 +224,6 @@ impl Naming {
     }
 }
 
-fn link_target(entry: &Entry<'_, impl Read>) -> Result<Vec<u8>, Objection> {
-    entry.link_name_bytes().map(Cow::into_owned).ok_or(Objection::Rule("is a link without a target"))
+fn link_target(entry: &Entry<'_, impl Read>) -> Result<Vec<u8>, EntryError> {
+    entry.link_name_bytes().map(Cow::into_owned).ok_or(EntryError::Rule("is a link without a target"))
 }

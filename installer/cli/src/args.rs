@@ -1,4 +1,4 @@
-//! The command line as it is written.
+//! Command-line arguments. The doc comments are the `--help` texts and the source of the CLI reference.
 
 mod backup;
 mod conflicts;
@@ -9,60 +9,60 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
-pub use backup::{Backup, BackupCommand, BackupTake, BackupVerify, Restore};
-pub use conflicts::refuse_ignored;
+pub use backup::{Backup, BackupCommand, BackupCreate, BackupVerify, Restore};
+pub use conflicts::reject_ignored;
 pub use keys::{AdminCert, Keys, KeysCommand};
 
-/// One blueprint becomes a running, verified cluster, on any infrastructure.
+/// Provision and operate a cluster on any infrastructure from one blueprint file.
 #[derive(Debug, Parser)]
 #[command(name = "castrum", version, max_term_width = 100, disable_help_subcommand = true)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
-    /// What holds for every command.
+    /// Options that apply to every command.
     #[command(flatten)]
     pub global: Global,
 }
 
-/// What holds for every command.
+/// Options that apply to every command.
 #[derive(Debug, Clone, Args)]
 pub struct Global {
-    /// How results are written
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, env = "CASTRUM_OUTPUT")]
     pub output: Format,
-    /// No colour, no redrawing
+    /// Disable colors and live progress updates
     #[arg(long, global = true, env = "CASTRUM_NO_COLOR", value_parser = clap::builder::FalseyValueParser::new())]
     pub no_color: bool,
-    /// Say more of what is going on (-vv: everything)
+    /// Log more detail (repeat for more: -vv, -vvv)
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
 }
 
-/// How results are written.
+/// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     Table,
-    /// JSON; runs write one event a line.
+    /// JSON; commands that change the cluster print one event per line.
     Json,
     /// YAML.
     Yaml,
 }
 
-/// Which blueprint.
+/// The blueprint file, as a positional argument.
 #[derive(Debug, Clone, Args)]
 pub struct Blueprint {
-    /// The blueprint
+    /// Path of the blueprint file
     #[arg(value_name = "BLUEPRINT", default_value = "cluster.yaml", env = "CASTRUM_BLUEPRINT")]
     pub file: PathBuf,
 }
 
-/// Which blueprint, for commands whose own arguments come first.
+/// The blueprint file as `--file`, for commands that have other positional arguments.
 #[derive(Debug, Clone, Args)]
 pub struct BlueprintOption {
-    /// The blueprint
+    /// Path of the blueprint file
     #[arg(
         short = 'f',
         long = "file",
@@ -73,492 +73,494 @@ pub struct BlueprintOption {
     pub file: PathBuf,
 }
 
-/// The commands.
+/// The subcommands of `castrum`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Write a commented blueprint to begin with
+    /// Create a commented starter blueprint
     Init(Init),
-    /// Check a blueprint; every finding at once (`-` reads standard input)
+    /// Check a blueprint and report all errors and warnings (`-` reads standard input)
     Validate(Blueprint),
-    /// Bring a blueprint into its usual form; comments are kept (`-` formats standard input to standard output)
+    /// Format a blueprint, keeping its comments (`-` formats standard input to standard output)
     Fmt(Fmt),
-    /// Explain a field of the blueprint; or, with `wait`, what waits for what, and what would help
+    /// Describe a blueprint field, or show what is blocking the cluster (`explain wait`)
     Explain(Explain),
-    /// Show what an apply would do, round by round; changes nothing
+    /// Preview the changes that `apply` would make
     Plan(Plan),
-    /// Make the cluster as the blueprint declares it
+    /// Create or update the cluster to match the blueprint
     Apply(Apply),
-    /// Take newer packages than those that are pinned, and bring them to the nodes
+    /// Upgrade the pinned packages and roll them out to the nodes
     Upgrade(Upgrade),
-    /// Give groups another number of nodes, in the blueprint and in the cluster
+    /// Change the node count of groups, in both the blueprint and the cluster
     Scale(Scale),
-    /// Go back to the packages that were pinned before the last upgrade
+    /// Roll back to the packages that were pinned before the last upgrade
     Rollback(Rollback),
-    /// Find the cluster again when `.castrum/` is lost, and make its keyring anew
+    /// Regain access to the cluster and create a new keyring after `.castrum/` was lost
     Recover(Recover),
-    /// Take a copy of what the quorum stores hold, off the nodes; list and verify such copies
+    /// Back up the quorum stores (such as etcd), or list and verify backups
     Backup(Backup),
-    /// Replace what the quorum stores hold by what backups hold
+    /// Replace the data in the quorum stores (such as etcd) with backups
     Restore(Restore),
-    /// List the keys of the cluster and who uses which; replace them, or seal them anew
+    /// List the cluster's keys, rotate them, or re-encrypt the keyring
     Keys(Keys),
     /// Issue a short-lived client certificate for the admin router
     AdminCert(AdminCert),
-    /// Show how the cluster is
+    /// Show the status of the cluster
     Status(Status),
-    /// Show what machines lack of what is asked for before anything is laid down on them
+    /// Check that machines meet the stack's requirements
     Preflight(Preflight),
-    /// Wait until a gate is open
+    /// Wait until the cluster meets a condition
     WaitFor(WaitFor),
-    /// List nodes, components, resources, checks, ...
+    /// List nodes, components, resources, checks and other objects
     Get(Get),
-    /// Show what happened
+    /// Show the events recorded in the journal
     Events(Events),
-    /// Show how long everything took
+    /// Show how long each step of a run took
     Timeline(Timeline),
-    /// Draw what depends on what
+    /// Print the dependency graph
     Graph(Graph),
-    /// Work with one node
+    /// Access, cordon, drain or replace a node
     #[command(subcommand)]
     Node(Node),
-    /// List providers, and hold one to the contract
+    /// List providers, or run the conformance checks against one
     #[command(subcommand)]
     Provider(Provider),
-    /// Break the lease of a command that will never end, where state lies in an object store
+    /// Release a stale lease on the remote state, left by a command that crashed
     Unlock(Unlock),
-    /// Give up a former site, or a lent machine, that is gone for good
+    /// Stop tracking a removed site or an existing host that is permanently unreachable
     Forget(Forget),
-    /// Remove the cluster and everything of it
+    /// Delete the cluster and all its resources and data
     Destroy(Destroy),
-    /// Write completions for a shell
+    /// Generate a shell completion script
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         shell: Shell,
     },
 }
 
-/// `init`.
+/// Arguments of `castrum init`.
 #[derive(Debug, Args)]
 pub struct Init {
-    /// The file to write; `-` for standard output
+    /// File to create, or `-` for standard output
     #[arg(default_value = "cluster.yaml")]
     pub file: PathBuf,
-    /// The provider to begin with
+    /// Provider of the blueprint's site
     #[arg(long, default_value = "local")]
     pub provider: String,
-    /// The name of the cluster
+    /// Name of the cluster
     #[arg(long, default_value = "demo")]
     pub name: String,
 }
 
-/// `explain`.
+/// Arguments of `castrum explain`.
 #[derive(Debug, Args)]
 pub struct Explain {
-    /// The field, as in `groups.count`; all of them if left out. `wait`: what waits in the cluster
+    /// Field path such as `groups.count` (default: all fields), or `wait` to show what is blocked
     pub path: Option<String>,
-    /// With `wait`: only of this node or component
-    pub about: Option<String>,
-    /// With `wait`: which blueprint.
+    /// With `wait`: show only this node or component
+    pub subject: Option<String>,
+    /// With `wait`: the blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
 
-/// `fmt`.
+/// Arguments of `castrum fmt`.
 #[derive(Debug, Args)]
 pub struct Fmt {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// Only say whether the file would change (exit code 2 if so)
+    /// Do not write the file; exit with code 2 if it needs formatting
     #[arg(long)]
     pub check: bool,
 }
 
-/// `plan`.
+/// Arguments of `castrum plan`.
 #[derive(Debug, Args)]
 pub struct Plan {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// Keep the plan in a file, for `apply`
+    /// Save the plan to a file that `apply` can run
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// End with 2 if there is something to do
+    /// Exit with code 2 if there are changes
     #[arg(long)]
     pub detailed_exitcode: bool,
-    /// Try once more what nodes went back from
+    /// Retry changes that nodes rolled back
     #[arg(long)]
     pub retry: bool,
 }
 
-/// `apply`.
+/// Arguments of `castrum apply`.
 #[derive(Debug, Args)]
 pub struct Apply {
-    /// The blueprint, or a plan kept by `plan --out`
+    /// Path of the blueprint file, or of a plan saved with `plan --out`
     #[arg(value_name = "BLUEPRINT", default_value = "cluster.yaml", env = "CASTRUM_BLUEPRINT")]
     pub file: PathBuf,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
-    /// Try once more what nodes went back from
+    /// Retry changes that nodes rolled back
     #[arg(long)]
     pub retry: bool,
 }
 
-/// `upgrade`.
+/// Arguments of `castrum upgrade`.
 #[derive(Debug, Args)]
 pub struct Upgrade {
-    /// Only these components; all of them if left out
+    /// Components to upgrade (default: all)
     pub components: Vec<String>,
-    /// Newer images of the places instead of newer packages: machines that were made from others are replaced, a few at a time
+    /// Upgrade machine images instead of packages; machines with an older image are replaced in batches
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Whether it is only shown.
+    /// Options for previewing the upgrade.
     #[command(flatten)]
-    pub only: UpgradeCheck,
-    /// Do not ask
+    pub preview: UpgradeCheck,
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-/// Showing an upgrade without doing it.
+/// Options for previewing an upgrade without applying it.
 #[derive(Debug, Args)]
 pub struct UpgradeCheck {
-    /// Only show what is newer, what that takes, and how far it can be undone
+    /// Only show the available upgrades, their impact, and whether they can be rolled back
     #[arg(long)]
     pub check: bool,
-    /// With `--check`: end with 2 if something is newer
+    /// With `--check`: exit with code 2 if upgrades are available
     #[arg(long, requires = "check")]
     pub detailed_exitcode: bool,
 }
 
-/// `scale`.
+/// Arguments of `castrum scale`.
 #[derive(Debug, Args)]
 pub struct Scale {
-    /// The group and its new number of nodes, as in `agents=5`
-    #[arg(required = true, value_name = "GROUP=NODES", value_parser = group_size)]
+    /// Group and its new node count, such as `agents=5`
+    #[arg(required = true, value_name = "GROUP=NODES", value_parser = parse_group_size)]
     pub groups: Vec<(String, u32)>,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-fn group_size(text: &str) -> Result<(String, u32), String> {
-    let (group, nodes) = text.split_once('=').ok_or("it is no `GROUP=NODES`")?;
-    let nodes = nodes.parse().map_err(|_| format!("`{nodes}` is no number of nodes"))?;
+fn parse_group_size(text: &str) -> Result<(String, u32), String> {
+    let (group, nodes) = text.split_once('=').ok_or("expected `GROUP=NODES`")?;
+    let nodes = nodes.parse().map_err(|_| format!("`{nodes}` is not a valid node count"))?;
     Ok((group.to_owned(), nodes))
 }
 
-/// `rollback`.
+/// Arguments of `castrum rollback`.
 #[derive(Debug, Args)]
 pub struct Rollback {
-    /// Only these components; all that the last upgrade changed if left out
+    /// Components to roll back (default: all that the last upgrade changed)
     pub components: Vec<String>,
-    /// The images that were pinned before their last upgrade, instead of packages: machines made from the newer ones are replaced
+    /// Roll back machine images instead of packages; machines with the newer image are replaced
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-/// `recover`.
+/// Arguments of `castrum recover`.
 #[derive(Debug, Args)]
 pub struct Recover {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// Accept host keys that nothing vouches for, as they are shown; compare them with the machines' own first
+    /// Trust unverified SSH host keys; compare the printed fingerprints with the machines first
     #[arg(long)]
     pub accept_host_keys: bool,
-    /// Do not ask before a new keyring is made and brought to the nodes
+    /// Create and install a new keyring without prompting
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-/// `status`.
+/// Arguments of `castrum status`.
 #[derive(Debug, Args)]
 pub struct Status {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// Everything about one node
+    /// Show details of one node
     #[arg(long)]
     pub node: Option<String>,
 }
 
-/// `preflight`.
+/// Arguments of `castrum preflight`.
 #[derive(Debug, Args)]
 pub struct Preflight {
-    /// Only of this node
+    /// Node to check (default: all)
     pub node: Option<String>,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
 
-/// `wait-for`.
+/// Arguments of `castrum wait-for`.
 #[derive(Debug, Args)]
 pub struct WaitFor {
-    /// `healthy`, `quorum`, `node/NAME[/healthy]`, `component/NAME`, `role/ROLE`
-    pub gate: String,
-    /// Which blueprint.
+    /// Condition to wait for: `healthy`, `quorum`, `node/NAME[/healthy]`, `component/NAME` or `role/ROLE`
+    pub condition: String,
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Give up after this many seconds (exit code 40)
+    /// Exit with code 40 if the condition is not met within this many seconds
     #[arg(long, default_value_t = 600)]
     pub timeout: u64,
 }
 
-/// `get`.
+/// Arguments of `castrum get`.
 #[derive(Debug, Args)]
 pub struct Get {
-    /// `nodes`, `components`, `resources`, `checks`, `firewall`, `waves`, `ports`, `packages` or `founders`
-    pub what: String,
-    /// Which blueprint.
+    /// Kind of object to list: `nodes`, `components`, `resources`, `checks`, `firewall`, `waves`, `ports`,
+    /// `packages` or `bootstrap-nodes`
+    pub kind: String,
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Only nodes of this role
+    /// Show only nodes with this role
     #[arg(long)]
     pub role: Option<String>,
-    /// Only nodes of this group
+    /// Show only nodes in this group
     #[arg(long)]
     pub group: Option<String>,
-    /// Only nodes of this site
+    /// Show only nodes in this site
     #[arg(long)]
     pub site: Option<String>,
 }
 
-/// `events`.
+/// Arguments of `castrum events`.
 #[derive(Debug, Args)]
 pub struct Events {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// Of all runs, not only of the last
+    /// Show events of all runs instead of only the last run
     #[arg(long)]
     pub all: bool,
-    /// Only of this node
+    /// Show only events of this node
     #[arg(long)]
     pub node: Option<String>,
-    /// Go on as they happen
+    /// Keep printing new events as they occur
     #[arg(long)]
     pub follow: bool,
 }
 
-/// `timeline`.
+/// Arguments of `castrum timeline`.
 #[derive(Debug, Args)]
 pub struct Timeline {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// Write a picture
+    /// Also write the timeline to an SVG file
     #[arg(long, value_name = "FILE")]
     pub svg: Option<PathBuf>,
-    /// The run; the last apply if left out
+    /// ID of the run (default: the last apply)
     #[arg(long)]
     pub run: Option<String>,
 }
 
-/// `graph`.
+/// Arguments of `castrum graph`.
 #[derive(Debug, Args)]
 pub struct Graph {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// The language of the drawing; Graphviz if left out, or data with `-o json`
+    /// Graph format (default: `dot`, or `json` with `-o json`)
     #[arg(long, value_enum)]
     pub format: Option<GraphFormat>,
 }
 
-/// The language of a drawing.
+/// The output format of `castrum graph`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum GraphFormat {
-    /// Graphviz.
+    /// Graphviz DOT.
     Dot,
     /// Mermaid.
     Mermaid,
-    /// A picture.
+    /// An SVG image.
     Svg,
-    /// Data.
+    /// JSON.
     Json,
 }
 
-/// `node`.
+/// Subcommands of `castrum node`.
 #[derive(Debug, Subcommand)]
 pub enum Node {
-    /// Log in to a node, or run a command on it
+    /// Open a shell on a node, or run a command on it
     Ssh {
-        /// The node
+        /// Name of the node
         node: String,
-        /// Which blueprint.
+        /// The blueprint file.
         #[command(flatten)]
         blueprint: BlueprintOption,
-        /// The command; a shell if left out
+        /// Command to run (default: an interactive shell)
         #[arg(last = true)]
         command: Vec<String>,
     },
-    /// Show the log of a node
+    /// Show a node's logs
     Logs {
-        /// The node
+        /// Name of the node
         node: String,
-        /// Only of this component; of the agent if it is `agent`
+        /// Show only the logs of this component, or `agent` for the node agent
         component: Option<String>,
-        /// Which blueprint.
+        /// The blueprint file.
         #[command(flatten)]
         blueprint: BlueprintOption,
-        /// Go on as it is written
+        /// Keep printing new lines as they are logged
         #[arg(long)]
         follow: bool,
-        /// How many lines to begin with
+        /// Number of recent lines to show
         #[arg(long, default_value_t = 200)]
         lines: u32,
     },
-    /// Let a node keep its workload, and take nothing more
-    Cordon(Aside),
-    /// Let a node take nothing more, and send its workload elsewhere
+    /// Stop scheduling new workloads on a node; running workloads stay
+    Cordon(Cordon),
+    /// Cordon a node and move its workloads to other nodes
     Drain(Drain),
-    /// Give a node another machine: its workload goes elsewhere first
+    /// Drain a node and replace its machine with a new one
     Replace(Replace),
-    /// Let a node take workload again
+    /// Allow scheduling workloads on a node again
     Uncordon {
-        /// The node
+        /// Name of the node
         node: String,
-        /// Which blueprint.
+        /// The blueprint file.
         #[command(flatten)]
         blueprint: BlueprintOption,
     },
 }
 
-/// `node cordon`.
+/// Arguments of `castrum node cordon`.
 #[derive(Debug, Args)]
-pub struct Aside {
-    /// The node
+pub struct Cordon {
+    /// Name of the node
     pub node: String,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Why, for whoever asks later
+    /// Reason to record with the cordon
     #[arg(long)]
     pub reason: Option<String>,
 }
 
-/// `node replace`.
+/// Arguments of `castrum node replace`.
 #[derive(Debug, Args)]
 pub struct Replace {
-    /// The node
+    /// Name of the node
     pub node: String,
-    /// Take a replacement back that is pinned and has not begun
+    /// Cancel a pending replacement that has not started
     #[arg(long)]
     pub cancel: bool,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-/// `node drain`.
+/// Arguments of `castrum node drain`.
 #[derive(Debug, Args)]
 pub struct Drain {
-    /// Which node, and why.
+    /// The node and the reason, as for `node cordon`.
     #[command(flatten)]
-    pub aside: Aside,
-    /// How many seconds its workload may take to end; what the blueprint's limits say if left out
+    pub cordon: Cordon,
+    /// Seconds to wait for workloads to stop (default: the blueprint's `timeouts.drain`)
     #[arg(long, value_name = "SECONDS")]
     pub timeout: Option<u32>,
-    /// Count it as drained also when workload does not end in time
+    /// Treat the node as drained even if workloads do not stop in time
     #[arg(long)]
     pub force: bool,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-/// `provider`.
+/// Subcommands of `castrum provider`.
 #[derive(Debug, Subcommand)]
 pub enum Provider {
-    /// List the providers that are built in, and the executables `castrum-provider-NAME`
+    /// List built-in providers and installed `castrum-provider-NAME` executables
     List,
-    /// Hold a provider to the contract: makes, changes and removes machines of two clusters of its own
+    /// Run the provider conformance checks, which create, update and delete machines in two temporary
+    /// clusters
     Check(ProviderCheck),
 }
 
-/// `provider check`.
+/// Arguments of `castrum provider check`.
 #[derive(Debug, Args)]
 pub struct ProviderCheck {
-    /// The provider
+    /// Name of the provider
     pub name: String,
-    /// A setting of the site, as JSON or else as text
+    /// Site setting; the value is parsed as JSON if possible, otherwise used as a string
     #[arg(long = "setting", value_name = "KEY=VALUE", conflicts_with = "blueprint")]
     pub settings: Vec<String>,
-    /// Take the settings, and machines that exist already, from a site of this blueprint
+    /// Read the settings and existing hosts from a site in this blueprint
     #[arg(long, value_name = "FILE", requires = "site")]
     pub blueprint: Option<PathBuf>,
-    /// The site of the blueprint
+    /// With `--blueprint`: name of the site to use
     #[arg(long, requires = "blueprint")]
     pub site: Option<String>,
-    /// A setting under which the place does not answer, to see that unseen is not taken for absent
+    /// Setting that makes the site unreachable, to check that its resources are not reported as deleted
     #[arg(long, value_name = "KEY=VALUE")]
     pub unreachable: Vec<String>,
-    /// Do not ask for the provider's name
+    /// Skip the prompt for the provider's name
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-/// `unlock`.
+/// Arguments of `castrum unlock`.
 #[derive(Debug, Args)]
 pub struct Unlock {
-    /// The lease, as the command says that was kept out by it
+    /// ID of the lease, as printed by the command that it blocked
     pub id: String,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
 
-/// `forget`.
+/// Arguments of `castrum forget`.
 #[derive(Debug, Args)]
 pub struct Forget {
-    /// The site, or the node that ran on the machine
+    /// Name of the site, or of the node that ran on the host
     pub name: String,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-/// `destroy`.
+/// Arguments of `castrum destroy`.
 #[derive(Debug, Args)]
 pub struct Destroy {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: Blueprint,
-    /// Do not ask for the cluster's name
+    /// Skip the prompt for the cluster's name
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
 impl Node {
-    /// The blueprint.
+    /// Returns the path of the blueprint file.
     pub fn file(&self) -> &std::path::Path {
         match self {
             Self::Ssh { blueprint, .. } | Self::Logs { blueprint, .. } | Self::Uncordon { blueprint, .. } => {
                 &blueprint.file
             }
             Self::Replace(replace) => &replace.blueprint.file,
-            Self::Cordon(aside) | Self::Drain(Drain { aside, .. }) => &aside.blueprint.file,
+            Self::Cordon(cordon) | Self::Drain(Drain { cordon, .. }) => &cordon.blueprint.file,
         }
     }
 }

@@ -30,7 +30,7 @@ pub fn fail(error: &Error, global: &Global) -> u8 {
 pub fn finish(code: u8, global: &Global) -> u8 {
     match output::write_error().filter(|error| error.kind() != std::io::ErrorKind::BrokenPipe) {
         Some(error) if code == SUCCESS || code == DIFFERENCES => {
-            fail(&Error::new(ErrorClass::Other, format!("cannot write the result: {error}")), global)
+            fail(&Error::new(ErrorClass::Other, format!("failed to write the output: {error}")), global)
         }
         _ => code,
     }

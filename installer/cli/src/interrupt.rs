@@ -1,33 +1,34 @@
-//! How somebody outside asks a run to stop: Ctrl-C, or the signal by which programs ask programs.
+//! Cancels a run on Ctrl-C (SIGINT) or SIGTERM.
 
 use castrum_engine::cancel::{Cancel, Canceller};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::output;
 
-/// What a run says when it is asked to stop.
+/// The message printed when a run is interrupted.
 pub(super) const STOPPING: &str =
-    "\nstopping: steps under way are finished, nothing new is begun; Ctrl-C again leaves at once\n";
+    "\nstopping: waiting for running steps to finish; press Ctrl-C again to exit immediately\n";
 
-/// The first Ctrl-C or SIGTERM asks to stop, which is answered with `said`; the second asks to leave at once.
-pub(super) fn interruptible(said: &'static str) -> Cancel {
+/// Installs the signal handlers. The first Ctrl-C or SIGTERM requests a graceful stop and prints `message`.
+/// The second requests an immediate exit.
+pub(super) fn interruptible(message: &'static str) -> Cancel {
     let (canceller, cancel) = Cancel::new();
-    tokio::spawn(interrupts(canceller, said));
+    tokio::spawn(handle_signals(canceller, message));
     cancel
 }
 
-async fn interrupts(canceller: Canceller, mut said: &'static str) {
-    let asked = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
-    let (Ok(mut interrupt), Ok(mut terminate)) = asked else { return };
+async fn handle_signals(canceller: Canceller, mut message: &'static str) {
+    let signals = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    let (Ok(mut interrupt), Ok(mut terminate)) = signals else { return };
     loop {
-        // Whatever runs us asks with the second signal; it means the same.
+        // Supervisors and CI systems send SIGTERM, which is treated like Ctrl-C.
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
         }
         canceller.cancel();
-        output::note(said);
-        said = "\nleaving at once; what was under way is found by the next run\n";
+        output::note(message);
+        message = "\nexiting immediately; the next run will pick up unfinished steps\n";
     }
 }
 
@@ -40,12 +41,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_run_that_is_told_to_end_is_asked_to_stop_and_not_killed() {
+    async fn sigterm_cancels_the_run_instead_of_killing_it() {
         let cancel = interruptible(STOPPING);
         tokio::task::yield_now().await;
         kill_process(getpid(), Signal::TERM).expect("a signal for ourselves");
-        tokio::time::timeout(Duration::from_secs(10), cancel.wait()).await.expect("it is heard");
+        tokio::time::timeout(Duration::from_secs(10), cancel.wait())
+            .await
+            .expect("the first signal cancels the run");
         kill_process(getpid(), Signal::INT).expect("a signal for ourselves");
-        tokio::time::timeout(Duration::from_secs(10), cancel.wait_for_force()).await.expect("it is heard");
+        tokio::time::timeout(Duration::from_secs(10), cancel.wait_for_force())
+            .await
+            .expect("the second signal forces an exit");
     }
 }

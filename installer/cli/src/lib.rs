@@ -17,12 +17,12 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 
 use args::Cli;
 
-/// The command line, for completions, and for tests of what the documentation says.
+/// Returns the clap definition, for shell completions and documentation tests.
 pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Runs the program.
+/// Runs the CLI and returns its exit code.
 pub fn main() -> ExitCode {
     let parsed =
         command().try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
@@ -33,15 +33,15 @@ pub fn main() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { ErrorClass::Usage.code() } else { exit::SUCCESS });
         }
     };
-    logging(cli.global.verbose);
-    let ended = args::refuse_ignored(&cli, &matches)
+    init_logging(cli.global.verbose);
+    let code = args::reject_ignored(&cli, &matches)
         .and_then(|()| preferences::apply(&mut cli.global, &matches))
         .and_then(|()| commands::run(&cli))
         .unwrap_or_else(|error| exit::fail(&error, &cli.global));
-    ExitCode::from(exit::finish(ended, &cli.global))
+    ExitCode::from(exit::finish(code, &cli.global))
 }
 
-fn logging(verbose: u8) {
+fn init_logging(verbose: u8) {
     use tracing_subscriber::EnvFilter;
     let level = ["warn", "castrum=info,warn", "castrum=debug,info", "trace"][usize::from(verbose.min(3))];
     let filter = EnvFilter::try_from_env("CASTRUM_LOG").unwrap_or_else(|_| EnvFilter::new(level));

@@ -1,9 +1,9 @@
-//! `castrum`: one blueprint becomes a running, verified cluster.
+//! The `castrum` executable, which provisions and operates a cluster from a blueprint.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    // A node of the provider `local` begins as this program; it never gets further than this line.
+    // The `local` provider re-executes this binary to start a node. Such a process never gets past this call.
     if let Some(code) = castrum_provider_local::maybe_run_node_init() {
         return code;
     }

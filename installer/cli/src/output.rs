@@ -1,11 +1,11 @@
-//! Where results go: data to standard output, everything else to standard error.
+//! Output helpers. Data goes to standard output, and everything else to standard error.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::{Arc, OnceLock};
 
 use castrum_engine::events::Listener;
 use castrum_model::names::Timestamp;
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use indicatif::ProgressDrawTarget;
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
@@ -17,20 +17,20 @@ use crate::view::{Opts, style};
 /// The width of a terminal that does not report its size.
 const WIDTH: usize = 100;
 
-/// Why data could not be written, the first time.
-static UNWRITTEN: OnceLock<io::Error> = OnceLock::new();
+/// The first error from writing to standard output.
+static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
 
-/// Writes data.
+/// Writes data to standard output.
 pub(super) fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        let _ = UNWRITTEN.set(error);
+        let _ = WRITE_ERROR.set(error);
     }
 }
 
 /// The first error that occurred while writing to standard output.
 pub(super) fn write_error() -> Option<&'static io::Error> {
-    UNWRITTEN.get()
+    WRITE_ERROR.get()
 }
 
 /// Writes data as JSON or YAML.
@@ -54,12 +54,12 @@ pub(super) fn print_lines(lines: &str, format: Format) {
 struct YamlEvents;
 
 impl Listener for YamlEvents {
-    fn hear(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event) {
         print_lines(&style::json_line(event), Format::Yaml);
     }
 }
 
-/// Writes something for people.
+/// Writes a human-readable message to standard error.
 pub(super) fn note(text: &str) {
     if !text.is_empty() {
         let mut err = std::io::stderr().lock();
@@ -67,13 +67,13 @@ pub(super) fn note(text: &str) {
     }
 }
 
-/// How text for people is laid out on standard output.
+/// Returns the layout options for text on standard output.
 pub(super) fn opts(global: &Global, now: Timestamp) -> Opts {
     let terminal = std::io::stdout().is_terminal();
     Opts { width: if terminal { width(std::io::stdout()) } else { 0 }, color: color(global, terminal), now }
 }
 
-/// The same for standard error.
+/// Returns the layout options for text on standard error.
 pub(super) fn note_opts(global: &Global, now: Timestamp) -> Opts {
     let terminal = std::io::stderr().is_terminal();
     Opts { width: if terminal { width(std::io::stderr()) } else { 0 }, color: color(global, terminal), now }
@@ -88,19 +88,19 @@ fn width(fd: impl std::os::fd::AsFd) -> usize {
     tcgetwinsize(fd).map_or(WIDTH, |size| usize::from(size.ws_col).max(40))
 }
 
-/// Says what a look waits for, and nothing else of it.
-pub(super) struct Waits;
+/// A listener that prints only `Waiting` events, for use while observing the cluster.
+pub(super) struct WaitPrinter;
 
-impl Listener for Waits {
-    fn hear(&mut self, event: &Event) {
-        let What::Waiting { blocked } = &event.what else { return };
+impl Listener for WaitPrinter {
+    fn on_event(&mut self, event: &Event) {
+        let EventKind::Waiting { blocked } = &event.kind else { return };
         for wait in blocked {
-            note(&format!("{} waits for {}\n", wait.subject, wait.waits_for));
+            note(&format!("{} is waiting for {}\n", wait.subject, wait.waits_for));
         }
     }
 }
 
-/// Whoever shows in plain lines what goes on before a run.
+/// Returns a listener that prints progress as plain lines, for work that precedes a run.
 pub(super) fn plain_screen(global: &Global) -> Box<dyn Listener> {
     let width = Arc::new(|| width(std::io::stderr()));
     let color = color(global, std::io::stderr().is_terminal());
@@ -108,7 +108,7 @@ pub(super) fn plain_screen(global: &Global) -> Box<dyn Listener> {
     Box::new(HumanScreen::new(Box::new(std::io::stderr()), opts))
 }
 
-/// Whoever shows a run as it goes on.
+/// Returns the listener that displays a run, and a handle for redrawing if the output is human-readable.
 pub(super) fn screen(global: &Global, nodes: usize) -> (Box<dyn Listener>, Option<HumanScreen>) {
     if global.output == Format::Yaml {
         return (Box::new(YamlEvents), None);

@@ -1,4 +1,4 @@
-//! What a user prefers, in `$XDG_CONFIG_HOME/castrum/config.yaml`: it stands in for flags that are not given.
+//! User preferences from `$XDG_CONFIG_HOME/castrum/config.yaml`, which provide defaults for flags.
 
 use std::path::PathBuf;
 
@@ -9,17 +9,17 @@ use serde::Deserialize;
 
 use crate::args::{Format, Global};
 
-/// The file's contents; all of it is optional.
+/// The contents of the preferences file. Every field is optional.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", default)]
 struct Preferences {
-    /// How results are written, where neither `--output` nor `CASTRUM_OUTPUT` says.
+    /// The output format, unless `--output` or `CASTRUM_OUTPUT` is set.
     output: Option<Format>,
-    /// No colour, no redrawing.
+    /// Disables colors and live progress updates.
     no_color: bool,
 }
 
-/// Lets what the user prefers stand in for what neither the command line nor the environment says.
+/// Applies the preferences to options that neither the command line nor the environment sets.
 pub(super) fn apply(global: &mut Global, matches: &ArgMatches) -> Result<(), Error> {
     let Some(preferences) = read()? else { return Ok(()) };
     if let Some(output) = preferences.output
@@ -32,28 +32,29 @@ pub(super) fn apply(global: &mut Global, matches: &ArgMatches) -> Result<(), Err
 }
 
 fn read() -> Result<Option<Preferences>, Error> {
-    let Some(path) = place() else { return Ok(None) };
+    let Some(path) = config_path() else { return Ok(None) };
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound) => return Ok(None),
         Err(error) => {
-            let line = format!("cannot read `{}`: {error}", path.display());
+            let line = format!("failed to read `{}`: {error}", path.display());
             return Err(Error::new(ErrorClass::Other, line).hint("make it readable, or remove it"));
         }
     };
     let read = serde_saphyr::from_str::<Option<Preferences>>(&text);
     read.map(Option::unwrap_or_default).map(Some).map_err(|error| {
-        let line = format!("`{}` is not understood", path.display());
+        let line = format!("failed to parse `{}`", path.display());
         let mut invalid = Error::new(ErrorClass::Other, line)
-            .hint("it may say `output: table|json|yaml` and `noColor: true`");
+            .hint("the supported settings are `output: table|json|yaml` and `noColor: true`");
         invalid.causes.push(error.to_string());
         invalid
     })
 }
 
-/// Only an absolute path counts (XDG Base Directory Specification 0.8).
-fn place() -> Option<PathBuf> {
+/// Returns the path of the preferences file. Relative paths are ignored (XDG Base Directory Specification
+/// 0.8).
+fn config_path() -> Option<PathBuf> {
     let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let folder = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?;
-    Some(folder.join("castrum/config.yaml"))
+    let dir = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?;
+    Some(dir.join("castrum/config.yaml"))
 }

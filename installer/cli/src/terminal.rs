@@ -14,8 +14,8 @@ use castrum_provider::Clock;
 use crate::args::{Format, Global};
 use crate::interrupt::{STOPPING, interruptible};
 use crate::output::{self, note, note_opts, opts, print, print_json};
-use crate::view::approval::{blocked_removals_text, inventory_text, reseal_text, rotation_text};
-use crate::view::changes::{Changes, beside_text};
+use crate::view::approval::{blocked_removals_text, inventory_text, reencrypt_text, rotation_text};
+use crate::view::changes::{Changes, accompanying_changes_text};
 use crate::view::plan::plan_text;
 use crate::view::progress::HumanScreen;
 use crate::view::provider::checked_line;
@@ -32,14 +32,14 @@ pub struct Terminal<'a> {
     pub yes: bool,
     /// Trust unknown SSH host keys without prompting.
     pub accept_host_keys: bool,
-    /// The response to the first Ctrl-C.
-    pub stopping: &'static str,
+    /// The message to print at the first Ctrl-C.
+    pub interrupt_message: &'static str,
 }
 
 impl<'a> Terminal<'a> {
     /// A terminal that prompts for every approval.
     pub fn new(global: &'a Global) -> Self {
-        Self { global, yes: false, accept_host_keys: false, stopping: STOPPING }
+        Self { global, yes: false, accept_host_keys: false, interrupt_message: STOPPING }
     }
 
     /// A terminal that skips the approval prompts if `yes` is set.
@@ -52,25 +52,25 @@ impl<'a> Terminal<'a> {
     }
 
     /// Prompts for `yes`, unless `--yes` was given.
-    fn ask_yes(&self, question: &str) -> Result<(), Error> {
-        self.ask(&format!("{question} Only `yes` is taken for a yes: "), "yes")
+    fn prompt_yes(&self, question: &str) -> Result<(), Error> {
+        self.prompt_for(&format!("{question} Type `yes` to continue: "), "yes")
     }
 
     /// Prompts for `expected`, unless `--yes` was given. Fails at once if there is no terminal to prompt on.
-    fn ask(&self, prompt: &str, expected: &str) -> Result<(), Error> {
+    fn prompt_for(&self, prompt: &str, expected: &str) -> Result<(), Error> {
         if self.yes {
             return Ok(());
         }
         if !std::io::stdin().is_terminal() {
-            return Err(Error::new(ErrorClass::Usage, "there is no terminal to ask on")
-                .hint("give `--yes` to go on without asking"));
+            return Err(Error::new(ErrorClass::Usage, "cannot prompt for confirmation without a terminal")
+                .hint("pass `--yes` to skip the prompt"));
         }
         note(prompt);
         let mut answer = String::new();
         if std::io::stdin().read_line(&mut answer).is_ok() && answer.trim() == expected {
             Ok(())
         } else {
-            Err(Error::new(ErrorClass::Other, "nothing was changed"))
+            Err(Error::new(ErrorClass::Other, "cancelled; nothing was changed"))
         }
     }
 }
@@ -89,14 +89,14 @@ impl Frontend for Terminal<'_> {
                 note(&plan_text(
                     &plan.forecast,
                     changes,
-                    &plan.proof,
+                    &plan.disruption,
                     &plan.observed,
                     &note_opts(global, plan.now),
                 ));
                 note(&blocked_removals_text(&plan.blocked_removals));
             }
             Report::Inventory { observed, lock } if self.is_table() || !self.yes => {
-                note(&inventory_text(observed, lock))
+                note(&inventory_text(observed, lock));
             }
             Report::Recovery { findings, has_keyring, is_final, now } => match global.output {
                 Format::Table => print(&findings_text(findings, &opts(global, now))),
@@ -105,7 +105,7 @@ impl Frontend for Terminal<'_> {
                 _ => print(&style::json_line(&findings_json(findings, has_keyring))),
             },
             Report::ProviderCheck(outcome) if self.is_table() => {
-                print(&checked_line(outcome, &opts(global, SystemClock.now())))
+                print(&checked_line(outcome, &opts(global, SystemClock.now())));
             }
             Report::Plan { .. } | Report::Inventory { .. } | Report::ProviderCheck(_) => {}
         }
@@ -114,40 +114,48 @@ impl Frontend for Terminal<'_> {
     fn confirm(&self, request: Confirmation<'_>) -> Result<(), Error> {
         let opts = note_opts(self.global, SystemClock.now());
         match request {
-            Confirmation::Apply => self.ask_yes("Carry this out?"),
-            Confirmation::Destroy(name) => self.ask(
-                &format!("This removes the cluster `{name}` with all its data. Type its name to go on: "),
+            Confirmation::Apply => self.prompt_yes("Apply these changes?"),
+            Confirmation::Destroy(name) => self.prompt_for(
+                &format!("This deletes the cluster `{name}` and all its data. Type its name to continue: "),
                 name.as_str(),
             ),
-            Confirmation::Drain(node) => self.ask_yes(&format!("What runs on {node} is stopped there.")),
-            Confirmation::Forget(name) => {
-                self.ask_yes(&format!("What is left of the cluster in `{name}` is not looked for any more."))
-            }
+            Confirmation::Drain(node) => self.prompt_yes(&format!("This stops the workloads on {node}.")),
+            Confirmation::Forget(name) => self.prompt_yes(&format!(
+                "Castrum will stop tracking any cluster resources that remain in `{name}`."
+            )),
             Confirmation::RotateKeys { nodes, unreachable, changes } => {
                 note(&rotation_text(nodes, unreachable));
-                note(&beside_text(changes, &opts));
-                self.ask_yes("Rotate the keys?")
+                note(&accompanying_changes_text(changes, &opts));
+                self.prompt_yes("Rotate the keys?")
             }
             Confirmation::Reseal(next) => {
-                note(&reseal_text(next));
-                self.ask_yes("Seal the keyring anew?")
+                note(&reencrypt_text(next));
+                self.prompt_yes("Re-encrypt the keyring?")
             }
-            Confirmation::Recover => self.ask_yes("Make a new keyring and bring it to these nodes?"),
+            Confirmation::Recover => {
+                self.prompt_yes("Create a new keyring and install its keys on these nodes?")
+            }
             Confirmation::Restore { .. } if self.yes => Ok(()),
             Confirmation::Restore { cluster, preview, changes } => {
                 note(&restore_text(preview, opts.now));
-                note(&beside_text(changes, &opts));
-                self.ask(&format!("Type the name of the cluster, `{cluster}`, to go on: "), cluster.as_str())
+                note(&accompanying_changes_text(changes, &opts));
+                self.prompt_for(
+                    &format!("Type the name of the cluster, `{cluster}`, to continue: "),
+                    cluster.as_str(),
+                )
             }
-            Confirmation::CheckProvider(name) => self.ask(
-                &format!("This makes, changes and removes machines with `{name}`. Type its name to go on: "),
+            Confirmation::CheckProvider(name) => self.prompt_for(
+                &format!(
+                    "This creates, updates and deletes machines with the provider `{name}`. Type its name \
+                     to continue: "
+                ),
                 name,
             ),
         }
     }
 
     fn accept_host_keys(&self, fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
-        note("nothing vouches for these host keys:\n");
+        note("these SSH host keys could not be verified:\n");
         for (machine, fingerprint) in fingerprints {
             note(&format!("  {}: {fingerprint}\n", machine.name));
         }
@@ -155,15 +163,15 @@ impl Frontend for Terminal<'_> {
             return Ok(self.accept_host_keys);
         }
         // `--yes` does not answer this question.
-        Self::new(self.global).ask_yes(
-            "Are these the machines' own (`ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` there)?",
+        Self::new(self.global).prompt_yes(
+            "Do these match the output of `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on the machines?",
         )?;
         Ok(true)
     }
 
     fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {
         match activity {
-            Activity::Observe => Some(Box::new(output::Waits)),
+            Activity::Observe => Some(Box::new(output::WaitPrinter)),
             Activity::Fetch => self.is_table().then(|| output::plain_screen(self.global)),
             Activity::Run { nodes, clock } => {
                 let (listener, live) = output::screen(self.global, nodes);
@@ -176,7 +184,7 @@ impl Frontend for Terminal<'_> {
     }
 
     fn cancellation(&self) -> Cancel {
-        interruptible(self.stopping)
+        interruptible(self.interrupt_message)
     }
 }
 

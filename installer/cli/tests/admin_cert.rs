@@ -21,10 +21,10 @@ stack: { name: swarm }
 
 #[test]
 fn admin_cert_writes_a_short_lived_certificate_and_a_private_key() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let (dir, out) = (folder.path(), folder.path().join("my certs"));
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let (dir, out) = (temp_dir.path(), temp_dir.path().join("my certs"));
     fs::write(dir.join("cluster.yaml"), BLUEPRINT).expect("written");
-    let issue = |words: &[&str]| castrum(dir, &[&["admin-cert", "--out", "my certs"], words].concat());
+    let issue = |args: &[&str]| castrum(dir, &[&["admin-cert", "--out", "my certs"], args].concat());
     assert!(!issue(&[]).status.success(), "there is no cluster yet");
     assert!(castrum(dir, &["apply", "--yes"]).status.success());
     for invalid in [["--ttl", "25h"], ["--ttl", "0s"], ["--ttl", "8"], ["--user", ""], ["--user", "a b"]] {
@@ -32,8 +32,8 @@ fn admin_cert_writes_a_short_lived_certificate_and_a_private_key() {
     }
     assert!(!out.exists());
 
-    // Whether the certificate is still valid in so many seconds.
-    let lasts = |seconds: u32| {
+    // Whether the certificate is still valid after `seconds`.
+    let valid_after = |seconds: u32| {
         let mut openssl = Command::new("openssl");
         openssl.args(["x509", "-checkend", &seconds.to_string(), "-in"]).arg(out.join("admin.crt"));
         openssl.output().expect("`openssl` starts").status.success()
@@ -44,13 +44,13 @@ fn admin_cert_writes_a_short_lived_certificate_and_a_private_key() {
         stderr.contains("curl --cacert 'my certs/ca.crt'") && stderr.contains(":8443/health"),
         "{stderr}"
     );
-    assert!(lasts(7 * 3600) && !lasts(8 * 3600 + 60));
+    assert!(valid_after(7 * 3600) && !valid_after(8 * 3600 + 60));
 
     let ran = issue(&["--user", "alice@example.org", "--ttl", "2h", "-o", "json"]);
     let result: Value = serde_json::from_slice(&ran.stdout).expect("JSON");
     assert_eq!(result["user"], "alice@example.org");
     assert_eq!(result["routers"].as_array().map(Vec::len), Some(1));
-    assert!(lasts(3600) && !lasts(2 * 3600 + 60));
+    assert!(valid_after(3600) && !valid_after(2 * 3600 + 60));
     let key = dir.join(result["key"].as_str().expect("a path"));
     assert_eq!(fs::metadata(key).expect("the key").mode() & 0o777, 0o600);
     assert!(!String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).contains("PRIVATE KEY"));

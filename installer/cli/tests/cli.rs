@@ -1,4 +1,4 @@
-//! The command line as a person meets it: help, answers, errors and exit codes, run as the real program.
+//! Tests the help, output, errors and exit codes of the real `castrum` binary.
 
 mod program;
 
@@ -19,10 +19,10 @@ groups:
 stack: { name: swarm }
 ";
 
-fn folder(blueprint: &str) -> TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::write(folder.path().join("cluster.yaml"), blueprint).expect("written");
-    folder
+fn new_project(blueprint: &str) -> TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("cluster.yaml"), blueprint).expect("written");
+    dir
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -30,12 +30,12 @@ fn text(bytes: &[u8]) -> String {
 }
 
 fn code(output: &Output) -> i32 {
-    output.status.code().expect("castrum ended by itself")
+    output.status.code().expect("`castrum` was not killed by a signal")
 }
 
 #[test]
 fn every_command_has_help() {
-    let folder = folder(SMALL);
+    let dir = new_project(SMALL);
     let commands = [
         "",
         "init",
@@ -80,51 +80,52 @@ fn every_command_has_help() {
     ];
     let mut all = String::new();
     for command in commands {
-        let mut words: Vec<&str> = command.split_whitespace().collect();
-        words.push("--help");
-        let output = castrum(folder.path(), &words);
+        let mut args: Vec<&str> = command.split_whitespace().collect();
+        args.push("--help");
+        let output = castrum(dir.path(), &args);
         assert_eq!(code(&output), 0, "{command}");
-        write!(all, "$ castrum {}\n{}\n", words.join(" "), text(&output.stdout)).expect("a String takes all");
+        write!(all, "$ castrum {}\n{}\n", args.join(" "), text(&output.stdout))
+            .expect("writing to a `String` cannot fail");
     }
     insta::assert_snapshot!("help", all);
 }
 
 #[test]
 fn a_plan_shows_every_round_and_changes_nothing() {
-    let folder = folder(SMALL);
-    let output = castrum(folder.path(), &["plan"]);
+    let dir = new_project(SMALL);
+    let output = castrum(dir.path(), &["plan"]);
     assert_eq!(code(&output), 0, "{}", text(&output.stderr));
     insta::assert_snapshot!("plan", text(&output.stdout));
-    let again = castrum(folder.path(), &["plan"]);
+    let again = castrum(dir.path(), &["plan"]);
     assert_eq!(output.stdout, again.stdout);
-    assert_eq!(code(&castrum(folder.path(), &["plan", "--detailed-exitcode"])), 2);
+    assert_eq!(code(&castrum(dir.path(), &["plan", "--detailed-exitcode"])), 2);
     let files: Vec<_> =
-        std::fs::read_dir(folder.path()).expect("a folder").flatten().map(|f| f.file_name()).collect();
+        std::fs::read_dir(dir.path()).expect("a directory").flatten().map(|f| f.file_name()).collect();
     assert_eq!(files, ["cluster.yaml"], "a plan writes nothing");
     let json: serde_json::Value =
-        serde_json::from_slice(&castrum(folder.path(), &["plan", "-o", "json"]).stdout).expect("JSON");
+        serde_json::from_slice(&castrum(dir.path(), &["plan", "-o", "json"]).stdout).expect("JSON");
     assert_eq!(json["format_version"], 1);
 }
 
 #[test]
-fn a_wrong_blueprint_is_shown_with_every_finding_at_its_place() {
-    let folder = folder(
+fn invalid_blueprint_reports_every_error_with_its_position() {
+    let dir = new_project(
         "apiVersion: castrum/v1\nname: Small\nsites: {here: {provider: sim}}\ngroups:\n  masters: {rolle: master, count: 2}\n",
     );
-    let output = castrum(folder.path(), &["validate"]);
+    let output = castrum(dir.path(), &["validate"]);
     assert_eq!(code(&output), 10);
     insta::assert_snapshot!("findings", text(&output.stderr));
-    let json = castrum(folder.path(), &["validate", "-o", "json"]);
+    let json = castrum(dir.path(), &["validate", "-o", "json"]);
     let value: serde_json::Value = serde_json::from_slice(&json.stdout).expect("JSON");
     assert!(value["findings"].as_array().is_some_and(|findings| findings.len() >= 3), "{value}");
     for command in ["plan", "apply", "destroy", "status"] {
-        assert_eq!(code(&castrum(folder.path(), &[command])), 10, "{command}");
+        assert_eq!(code(&castrum(dir.path(), &[command])), 10, "{command}");
     }
 }
 
 #[test]
-fn errors_say_what_where_and_what_would_help() {
-    let folder = folder(SMALL);
+fn errors_show_the_cause_location_and_a_hint() {
+    let dir = new_project(SMALL);
     let cases: [(&[&str], i32); 11] = [
         (&["status"], 1),
         (&["backup"], 1),
@@ -139,117 +140,129 @@ fn errors_say_what_where_and_what_would_help() {
         (&["timeline"], 1),
     ];
     let mut all = String::new();
-    for (words, wanted) in cases {
-        let output = castrum(folder.path(), words);
-        assert_eq!(code(&output), wanted, "{words:?}: {}", text(&output.stderr));
-        assert!(output.stdout.is_empty(), "errors are not data: {words:?}");
-        write!(all, "$ castrum {}   # {wanted}\n{}\n", words.join(" "), text(&output.stderr))
-            .expect("a String takes all");
+    for (args, expected_code) in cases {
+        let output = castrum(dir.path(), args);
+        assert_eq!(code(&output), expected_code, "{args:?}: {}", text(&output.stderr));
+        assert!(output.stdout.is_empty(), "errors should not go to stdout: {args:?}");
+        write!(all, "$ castrum {}   # {expected_code}\n{}\n", args.join(" "), text(&output.stderr))
+            .expect("writing to a `String` cannot fail");
     }
     insta::assert_snapshot!("errors", all);
 }
 
 #[test]
-fn a_new_blueprint_is_valid_and_in_its_usual_form() {
-    let folder = tempfile::tempdir().expect("a folder");
-    assert_eq!(code(&castrum(folder.path(), &["init", "--provider", "sim"])), 0);
-    assert_eq!(code(&castrum(folder.path(), &["validate"])), 0);
-    assert_eq!(code(&castrum(folder.path(), &["fmt", "--check"])), 0);
+fn init_writes_a_valid_and_formatted_blueprint() {
+    let dir = tempfile::tempdir().expect("a directory");
+    assert_eq!(code(&castrum(dir.path(), &["init", "--provider", "sim"])), 0);
+    assert_eq!(code(&castrum(dir.path(), &["validate"])), 0);
+    assert_eq!(code(&castrum(dir.path(), &["fmt", "--check"])), 0);
 }
 
 #[test]
-fn settings_of_the_stack_are_checked_before_anything_is_made() {
+fn plan_rejects_unknown_stack_settings() {
     let wrong =
         SMALL.replace("{ name: swarm }", "{ name: swarm, settings: { prometheus: { retantion: 7d } } }");
-    let folder = folder(&wrong);
-    let output = castrum(folder.path(), &["plan"]);
+    let dir = new_project(&wrong);
+    let output = castrum(dir.path(), &["plan"]);
     assert_eq!(code(&output), 10);
     assert!(text(&output.stderr).contains("did you mean `retention`"), "{}", text(&output.stderr));
 }
 
 #[test]
 fn completions_are_written_for_every_shell() {
-    let folder = folder(SMALL);
+    let dir = new_project(SMALL);
     for shell in ["bash", "zsh", "fish"] {
-        let output = castrum(folder.path(), &["completion", shell]);
+        let output = castrum(dir.path(), &["completion", shell]);
         assert!(code(&output) == 0 && text(&output.stdout).contains("castrum"), "{shell}");
     }
 }
 
 #[test]
-fn what_a_user_prefers_stands_in_for_flags_that_are_not_given() {
-    let folder = folder(SMALL);
-    let config = folder.path().join(".config/castrum");
-    std::fs::create_dir_all(&config).expect("a folder");
-    let explained = |words: &[&str]| castrum(folder.path(), &[&["explain", "name"], words].concat());
+fn user_config_provides_defaults_for_flags() {
+    let dir = new_project(SMALL);
+    let config = dir.path().join(".config/castrum");
+    std::fs::create_dir_all(&config).expect("a directory");
+    let explained = |args: &[&str]| castrum(dir.path(), &[&["explain", "name"], args].concat());
     let is_json = |output: &Output| serde_json::from_str::<serde_json::Value>(&text(&output.stdout)).is_ok();
     assert!(!is_json(&explained(&[])));
     std::fs::write(config.join("config.yaml"), "output: json\nnoColor: true\n").expect("written");
     assert!(is_json(&explained(&[])));
-    assert!(!is_json(&explained(&["--output", "table"])), "a flag comes first");
+    assert!(!is_json(&explained(&["--output", "table"])), "a flag should override the config file");
     std::fs::write(config.join("config.yaml"), "# nothing yet\n").expect("written");
     assert_eq!(code(&explained(&[])), 0);
     std::fs::write(config.join("config.yaml"), "outptu: json\n").expect("written");
     let refused = explained(&[]);
     assert_eq!(code(&refused), 1);
-    let said = text(&refused.stderr);
-    assert!(said.contains("config.yaml") && said.contains("outptu") && said.contains("hint:"), "{said}");
-    assert_eq!(code(&castrum(folder.path(), &["--help"])), 0, "help is always there");
+    let message = text(&refused.stderr);
+    assert!(
+        message.contains("config.yaml") && message.contains("outptu") && message.contains("hint:"),
+        "{message}"
+    );
+    assert_eq!(
+        code(&castrum(dir.path(), &["--help"])),
+        0,
+        "`--help` should work with an invalid config file"
+    );
 }
 
 #[test]
-fn a_simulated_cluster_is_made_applied_again_and_destroyed() {
-    let folder = folder(SMALL);
-    let apply = castrum(folder.path(), &["apply", "--yes", "-o", "json"]);
+fn simulated_cluster_is_created_reapplied_and_destroyed() {
+    let dir = new_project(SMALL);
+    let apply = castrum(dir.path(), &["apply", "--yes", "-o", "json"]);
     assert_eq!(code(&apply), 0, "{}", text(&apply.stderr));
     let last = text(&apply.stdout).lines().last().map(serde_json::from_str::<serde_json::Value>);
     assert_eq!(last.expect("events").expect("JSON")["event"], "run-finished");
-    let status = castrum(folder.path(), &["status"]);
+    let status = castrum(dir.path(), &["status"]);
     assert_eq!(code(&status), 0, "another process finds it healthy\n{}", text(&status.stdout));
-    let again = castrum(folder.path(), &["apply", "--yes", "-o", "json"]);
+    let again = castrum(dir.path(), &["apply", "--yes", "-o", "json"]);
     let did_something = text(&again.stdout).contains("\"step-started\"");
     assert!(code(&again) == 0 && !did_something, "{}", text(&again.stdout));
-    let saved = castrum(folder.path(), &["plan", "--out", "saved.plan"]);
+    let saved = castrum(dir.path(), &["plan", "--out", "saved.plan"]);
     assert_eq!(code(&saved), 0, "{}", text(&saved.stderr));
     let changed = SMALL.replace("count: 2", "count: 3");
-    std::fs::write(folder.path().join("cluster.yaml"), changed).expect("written");
-    assert_eq!(code(&castrum(folder.path(), &["apply", "--yes", "saved.plan"])), 13, "the plan is stale");
-    let destroyed = castrum(folder.path(), &["destroy", "--yes"]);
+    std::fs::write(dir.path().join("cluster.yaml"), changed).expect("written");
+    assert_eq!(code(&castrum(dir.path(), &["apply", "--yes", "saved.plan"])), 13, "the plan is stale");
+    let destroyed = castrum(dir.path(), &["destroy", "--yes"]);
     assert_eq!(code(&destroyed), 0, "{}", text(&destroyed.stderr));
-    assert_eq!(code(&castrum(folder.path(), &["destroy", "--yes"])), 0);
+    assert_eq!(code(&castrum(dir.path(), &["destroy", "--yes"])), 0);
 }
 
 #[test]
-fn masters_come_and_go_also_all_of_them_at_once() {
-    let folder = folder(SMALL);
-    let blueprint = folder.path().join("cluster.yaml");
-    assert_eq!(code(&castrum(folder.path(), &["apply", "--yes"])), 0);
+fn masters_can_be_added_removed_and_all_replaced() {
+    let dir = new_project(SMALL);
+    let blueprint = dir.path().join("cluster.yaml");
+    assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
     for declared in [SMALL.replace("masters:", "heads:"), SMALL.to_owned()] {
         std::fs::write(&blueprint, declared).expect("written");
-        for words in [&["plan"][..], &["apply", "--yes"], &["plan", "--detailed-exitcode"]] {
-            let ran = castrum(folder.path(), words);
-            assert_eq!(code(&ran), 0, "{words:?}\n{}{}", text(&ran.stdout), text(&ran.stderr));
+        for args in [&["plan"][..], &["apply", "--yes"], &["plan", "--detailed-exitcode"]] {
+            let ran = castrum(dir.path(), args);
+            assert_eq!(code(&ran), 0, "{args:?}\n{}{}", text(&ran.stdout), text(&ran.stderr));
         }
     }
     for count in ["count: 3", "count: 1"] {
         std::fs::write(&blueprint, SMALL.replacen("count: 1", count, 1)).expect("written");
-        let planned = castrum(folder.path(), &["plan"]);
+        let planned = castrum(dir.path(), &["plan"]);
         assert_eq!(code(&planned), 0, "{}", text(&planned.stderr));
-        let changed = castrum(folder.path(), &["apply", "--yes"]);
+        let changed = castrum(dir.path(), &["apply", "--yes"]);
         assert_eq!(code(&changed), 0, "{count}\n{}", text(&changed.stderr));
     }
     std::fs::write(&blueprint, SMALL).expect("written");
-    assert_eq!(code(&castrum(folder.path(), &["plan", "--detailed-exitcode"])), 0, "nothing was touched");
-    assert_eq!(code(&castrum(folder.path(), &["destroy", "--yes"])), 0);
+    assert_eq!(code(&castrum(dir.path(), &["plan", "--detailed-exitcode"])), 0, "nothing was touched");
+    assert_eq!(code(&castrum(dir.path(), &["destroy", "--yes"])), 0);
     std::fs::write(&blueprint, SMALL.replace("count: 1", "count: 3")).expect("written");
-    let again = castrum(folder.path(), &["apply", "--yes"]);
-    assert_eq!(code(&again), 0, "where nothing is left anything can be made\n{}", text(&again.stderr));
+    let again = castrum(dir.path(), &["apply", "--yes"]);
+    assert_eq!(
+        code(&again),
+        0,
+        "`apply` after `destroy` should accept any number of masters\n{}",
+        text(&again.stderr)
+    );
 }
 
 #[test]
-fn keys_are_listed_and_rotated_and_no_secret_of_them_is_shown() {
-    let folder = folder(SMALL);
-    let run = |words: &[&str]| castrum(folder.path(), words);
+fn listing_and_rotating_keys_prints_no_secrets() {
+    let dir = new_project(SMALL);
+    let run = |args: &[&str]| castrum(dir.path(), args);
     let early = run(&["keys", "rotate", "--yes"]);
     assert!(code(&early) != 0 && text(&early.stderr).contains("castrum apply"), "{}", text(&early.stderr));
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
@@ -259,81 +272,85 @@ fn keys_are_listed_and_rotated_and_no_secret_of_them_is_shown() {
         serde_json::from_slice(&listed.stdout).expect("json")
     };
     let before = listed();
-    assert_eq!((&before["stage"], &before["authorities"][0]["use"]), (&"steady".into(), &"signs".into()));
+    assert_eq!((&before["stage"], &before["authorities"][0]["use"]), (&"steady".into(), &"active".into()));
     let asked = run(&["keys", "rotate"]);
-    assert_eq!(code(&asked), 64, "there is nobody to ask\n{}", text(&asked.stderr));
-    assert_eq!(listed(), before, "without a yes nothing is begun");
+    assert_eq!(code(&asked), 64, "confirmation should require a terminal\n{}", text(&asked.stderr));
+    assert_eq!(listed(), before, "an unconfirmed rotation should not start");
     let rotated = run(&["keys", "rotate", "--yes"]);
     assert_eq!(code(&rotated), 0, "{}", text(&rotated.stderr));
     let after = listed();
     assert_eq!((&after["stage"], after["authorities"].as_array().map(Vec::len)), (&"steady".into(), Some(1)));
-    for what in ["authority", "verify_key", "login"] {
-        assert_ne!(after["authorities"][0][what], before["authorities"][0][what], "{what}");
+    for field in ["authority", "verify_key", "login"] {
+        assert_ne!(after["authorities"][0][field], before["authorities"][0][field], "{field}");
     }
     let table = run(&["keys"]);
     let shown = format!("{}{}{}", text(&table.stdout), text(&rotated.stderr), after);
-    assert!(text(&table.stdout).contains("signs") && !shown.contains("PRIVATE"), "{shown}");
+    assert!(text(&table.stdout).contains("active") && !shown.contains("PRIVATE"), "{shown}");
     let again = run(&["plan", "--detailed-exitcode"]);
     assert_eq!(code(&again), 0, "there is something left to do\n{}", text(&again.stdout));
 }
 
 #[test]
-fn the_keyring_is_sealed_anew_with_a_passphrase_and_with_a_key() {
-    let folder = folder(SMALL);
-    let run = |secrets: &str, words: &str| {
-        let line = format!("{secrets} exec {} {words}", env!("CARGO_BIN_EXE_castrum"));
+fn keyring_can_be_reencrypted_with_a_passphrase_or_a_key() {
+    let dir = new_project(SMALL);
+    let run = |secrets: &str, args: &str| {
+        let line = format!("{secrets} exec {} {args}", env!("CARGO_BIN_EXE_castrum"));
         let mut command = std::process::Command::new("sh");
-        command.args(["-c", &line]).current_dir(folder.path()).env_clear().env("HOME", folder.path());
+        command.args(["-c", &line]).current_dir(dir.path()).env_clear().env("HOME", dir.path());
         command.stdin(std::process::Stdio::null()).output().expect("castrum runs")
     };
     assert_eq!(code(&run("", "apply --yes")), 0);
     let (old, new) = ("CASTRUM_KEYRING_PASSPHRASE=first", "CASTRUM_KEYRING_NEW_PASSPHRASE=first");
-    assert_eq!(code(&run(new, "keys reseal")), 64, "there is nobody to ask");
+    assert_eq!(code(&run(new, "keys reseal")), 64, "confirmation should require a terminal");
     let sealed = run(new, "keys reseal --yes");
     assert_eq!(code(&sealed), 0, "{}", text(&sealed.stderr));
-    assert!(!text(&sealed.stderr).contains("first"), "it shows the passphrase");
-    assert_ne!(code(&run("", "keys")), 0, "the former key opens it");
+    assert!(!text(&sealed.stderr).contains("first"), "the output leaks the passphrase");
+    assert_ne!(code(&run("", "keys")), 0, "the old key still decrypts the keyring");
     assert_eq!(code(&run(old, "keys")), 0);
     assert_ne!(code(&run("CASTRUM_KEYRING_PASSPHRASE=another", "keys reseal --yes")), 0);
     assert_eq!(code(&run(old, "keys reseal --yes")), 0);
-    assert_ne!(code(&run(old, "keys")), 0, "the former passphrase opens it");
+    assert_ne!(code(&run(old, "keys")), 0, "the old passphrase still decrypts the keyring");
     assert_eq!(code(&run("", "apply --yes")), 0);
 }
 
 #[test]
-fn a_change_that_would_break_the_cluster_is_refused_and_others_say_what_they_take() {
-    let world = tempfile::tempdir().expect("a folder");
-    let kept = format!("provider: sim, settings: {{ state: {} }}", world.path().join("world.json").display());
-    let small = SMALL.replace("provider: sim", &kept);
-    let folder = folder(&small);
-    let run = |words: &[&str]| castrum(folder.path(), words);
+fn forbidden_changes_are_refused_and_others_show_their_impact() {
+    let world = tempfile::tempdir().expect("a directory");
+    let site = format!("provider: sim, settings: {{ state: {} }}", world.path().join("world.json").display());
+    let small = SMALL.replace("provider: sim", &site);
+    let dir = new_project(&small);
+    let run = |args: &[&str]| castrum(dir.path(), args);
     let declare = |settings: &str| {
         let stack = format!("{{ name: swarm, settings: {{ {settings} }} }}");
-        std::fs::write(folder.path().join("cluster.yaml"), small.replace("{ name: swarm }", &stack))
+        std::fs::write(dir.path().join("cluster.yaml"), small.replace("{ name: swarm }", &stack))
     };
-    let lock = || std::fs::read_to_string(folder.path().join("castrum.lock")).expect("it is there");
-    // Nothing is there yet: then everything may be anything.
+    let lock = || std::fs::read_to_string(dir.path().join("castrum.lock")).expect("it exists");
+    // Before the cluster exists, no setting is forbidden.
     declare("overlay: { subnet: 10.7.0.0/16 }").expect("written");
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
-    let made = lock();
+    let original_lock = lock();
 
     declare("overlay: { subnet: 10.9.0.0/16 }, etcd: { quotaBytes: 4294967296 }").expect("written");
     let plan = run(&["plan"]);
     assert_eq!(code(&plan), 24);
     insta::assert_snapshot!("forbidden", format!("{}== stderr\n{}", text(&plan.stdout), text(&plan.stderr)));
     let json: serde_json::Value = serde_json::from_slice(&run(&["plan", "-o", "json"]).stdout).expect("JSON");
-    let told: Vec<_> = json["changes"].as_array().expect("changes").iter().collect();
-    assert_eq!(told.len(), 2, "{told:?}");
-    assert_eq!((&told[0]["component"], &told[0]["class"]), (&"etcd".into(), &"restart".into()));
+    let changes: Vec<_> = json["changes"].as_array().expect("changes").iter().collect();
+    assert_eq!(changes.len(), 2, "{changes:?}");
+    assert_eq!((&changes[0]["component"], &changes[0]["class"]), (&"etcd".into(), &"restart".into()));
     assert_eq!(
-        (&told[1]["class"], &told[1]["nodes"]["masters"][0]),
+        (&changes[1]["class"], &changes[1]["nodes"]["masters"][0]),
         (&"forbidden".into(), &"masters-1".into())
     );
     let refused = run(&["apply", "--yes"]);
-    assert!(code(&refused) == 24 && lock() == made, "nothing was done\n{}", text(&refused.stderr));
-    let ghost = std::fs::rename(folder.path().join(".castrum"), folder.path().join("away"));
-    assert!(ghost.is_ok() && code(&run(&["plan"])) == 24, "losing the working folder makes it no better");
-    std::fs::rename(folder.path().join("away"), folder.path().join(".castrum")).expect("taken back");
+    assert!(code(&refused) == 24 && lock() == original_lock, "nothing was done\n{}", text(&refused.stderr));
+    let moved = std::fs::rename(dir.path().join(".castrum"), dir.path().join("away"));
+    assert!(
+        moved.is_ok() && code(&run(&["plan"])) == 24,
+        "the change should stay forbidden without the working directory"
+    );
+    std::fs::rename(dir.path().join("away"), dir.path().join(".castrum"))
+        .expect("the directory is moved back");
 
     declare("overlay: { subnet: 10.7.0.0/16 }, etcd: { quotaBytes: 4294967296 }").expect("written");
     let applied = run(&["apply", "--yes"]);
@@ -343,27 +360,27 @@ fn a_change_that_would_break_the_cluster_is_refused_and_others_say_what_they_tak
 }
 
 #[test]
-fn a_kept_plan_to_try_again_what_failed_is_carried_out_as_such() {
+fn saved_retry_plan_retries_the_failed_change() {
     let quota = "{ name: swarm, settings: { etcd: { quotaBytes: 4294967296 } } }";
     let changed = SMALL.replace("{ name: swarm }", quota);
     let breaks = "provider: sim, settings: { components: { etcd: { breaksWith: [\"4294967296\"] } } }";
-    let folder = folder(SMALL);
-    let run = |words: &[&str], wanted: i32| {
-        let ran = castrum(folder.path(), words);
-        assert_eq!(code(&ran), wanted, "{words:?}: {}", text(&ran.stderr));
+    let dir = new_project(SMALL);
+    let run = |args: &[&str], expected_code: i32| {
+        let ran = castrum(dir.path(), args);
+        assert_eq!(code(&ran), expected_code, "{args:?}: {}", text(&ran.stderr));
     };
-    let declare = |text: &str| std::fs::write(folder.path().join("cluster.yaml"), text).expect("written");
+    let declare = |text: &str| std::fs::write(dir.path().join("cluster.yaml"), text).expect("written");
     run(&["apply", "--yes"], 0);
     declare(&changed.replace("provider: sim", breaks));
     run(&["apply", "--yes"], 23);
-    // Its cause is mended elsewhere.
+    // Removes the simulated fault without changing the component's settings.
     declare(&changed);
     run(&["plan", "--retry", "--out", "kept"], 0);
     run(&["apply", "kept", "--yes"], 0);
     run(&["plan", "--detailed-exitcode"], 0);
 }
 
-const THREE: &str = "\
+const THREE_MASTERS: &str = "\
 apiVersion: castrum/v1
 name: three
 sites: { here: { provider: sim, settings: { state: WORLD } } }
@@ -374,149 +391,166 @@ stack: { name: swarm }
 ";
 
 #[test]
-fn a_plan_that_would_break_what_can_be_kept_is_refused_and_does_nothing() {
-    let world = tempfile::tempdir().expect("a folder");
-    let kept = world.path().join("world.json");
-    let three = THREE.replace("WORLD", &kept.display().to_string());
-    let folder = folder(&three);
-    let run = |words: &[&str]| castrum(folder.path(), words);
+fn plan_that_would_lose_quorum_is_refused_and_changes_nothing() {
+    let world = tempfile::tempdir().expect("a directory");
+    let state_path = world.path().join("world.json");
+    let three = THREE_MASTERS.replace("WORLD", &state_path.display().to_string());
+    let dir = new_project(&three);
+    let run = |args: &[&str]| castrum(dir.path(), args);
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
-    let read = |path: &std::path::Path| std::fs::read_to_string(path).expect("it is there");
-    let lock = || read(&folder.path().join("castrum.lock"));
-    let running = read(&kept);
+    let read = |path: &std::path::Path| std::fs::read_to_string(path).expect("it exists");
+    let lock = || read(&dir.path().join("castrum.lock"));
+    let running = read(&state_path);
     let mut paused: serde_json::Value = serde_json::from_str(&running).expect("JSON");
-    paused["place"]["resources"]["here/machine/masters-3"][0]["machine"]["power"] = "paused".into();
+    paused["resources"]["by_path"]["here/machine/masters-3"][0]["machine"]["power"] = "paused".into();
     paused["nodes"]["masters-3"]["paused"] = true.into();
-    std::fs::write(&kept, paused.to_string()).expect("written");
+    std::fs::write(&state_path, paused.to_string()).expect("written");
 
     let rotated = run(&["keys", "rotate", "--yes"]);
     assert_eq!(code(&rotated), 24, "{}", text(&rotated.stderr));
     let keys: serde_json::Value =
         serde_json::from_str(&text(&run(&["keys", "-o", "json"]).stdout)).expect("JSON");
-    assert_eq!(keys["stage"], "steady", "every run would go on with it, and be refused as well");
+    assert_eq!(
+        keys["stage"], "steady",
+        "a refused rotation should not start, or every later run would be refused too"
+    );
 
-    let made = lock();
+    let original_lock = lock();
     let settings = "{ name: swarm, settings: { etcd: { quotaBytes: 4294967296 } } }";
-    std::fs::write(folder.path().join("cluster.yaml"), three.replace("{ name: swarm }", settings))
+    std::fs::write(dir.path().join("cluster.yaml"), three.replace("{ name: swarm }", settings))
         .expect("written");
     let plan = run(&["plan"]);
     assert_eq!(code(&plan), 24, "{}", text(&plan.stderr));
     insta::assert_snapshot!("refused", format!("{}== stderr\n{}", text(&plan.stdout), text(&plan.stderr)));
     let json: serde_json::Value = serde_json::from_slice(&run(&["plan", "-o", "json"]).stdout).expect("JSON");
-    let breach = &json["proof"]["breaches"][0];
-    assert_eq!((&json["proof"]["holds"], &breach["rule"]), (&false.into(), &"quorum".into()));
-    assert_eq!((&breach["away"][0], &breach["taken"][0]), (&"masters-3".into(), &"masters-1".into()));
+    let violation = &json["disruption"]["violations"][0];
+    assert_eq!((&json["disruption"]["safe"], &violation["rule"]), (&false.into(), &"quorum".into()));
+    assert_eq!(
+        (&violation["already_down"][0], &violation["taken_down"][0]),
+        (&"masters-3".into(), &"masters-1".into())
+    );
     let refused = run(&["apply", "--yes"]);
     assert_eq!(code(&refused), 24, "{}", text(&refused.stderr));
-    assert!(text(&refused.stderr).contains("masters-3 is away already"), "{}", text(&refused.stderr));
-    let told = text(&run(&["apply", "--yes", "-o", "json"]).stderr);
-    let told =
-        told.lines().last().map(serde_json::from_str::<serde_json::Value>).expect("a line").expect("JSON");
-    assert_eq!((&told["code"], &told["error"].as_array().map(Vec::len)), (&24.into(), &Some(2)), "{told}");
-    assert_eq!(lock(), made, "nothing was pinned");
+    assert!(text(&refused.stderr).contains("masters-3 is already down"), "{}", text(&refused.stderr));
+    let output = text(&run(&["apply", "--yes", "-o", "json"]).stderr);
+    let output =
+        output.lines().last().map(serde_json::from_str::<serde_json::Value>).expect("a line").expect("JSON");
+    assert_eq!(
+        (&output["code"], &output["error"].as_array().map(Vec::len)),
+        (&24.into(), &Some(2)),
+        "{output}"
+    );
+    assert_eq!(lock(), original_lock, "nothing was pinned");
 
-    std::fs::write(&kept, running).expect("written");
+    std::fs::write(&state_path, running).expect("written");
     let applied = run(&["apply", "--yes"]);
     assert_eq!(code(&applied), 0, "{}", text(&applied.stderr));
 }
 
 #[test]
-fn what_explain_wait_is_asked_about_must_exist() {
-    let folder = folder(SMALL);
-    assert_eq!(code(&castrum(folder.path(), &["apply", "--yes"])), 0);
-    let asked = |about: &str| castrum(folder.path(), &["explain", "wait", about]);
-    assert_eq!(text(&asked("masters-1").stdout), "Nothing of `masters-1` waits.\n");
+fn explain_wait_rejects_unknown_targets() {
+    let dir = new_project(SMALL);
+    assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
+    let asked = |about: &str| castrum(dir.path(), &["explain", "wait", about]);
+    assert_eq!(text(&asked("masters-1").stdout), "No waits for `masters-1`.\n");
     for about in ["cluster.yaml", "mastres-1"] {
         let refused = asked(about);
-        assert!(code(&refused) == 64 && text(&refused.stderr).contains("is no node"), "{about}");
+        assert!(code(&refused) == 64 && text(&refused.stderr).contains("is not a node"), "{about}");
     }
 }
 
 #[test]
-fn scripts_of_own_checks_are_part_of_what_is_planned() {
-    let folder = folder(&format!("{SMALL}checks: {{ own: {{ description: It holds., run: own.sh }} }}\n"));
-    let script = |text: &str| std::fs::write(folder.path().join("own.sh"), text).expect("a script");
-    let plan = || castrum(folder.path(), &["plan", "--detailed-exitcode"]);
+fn custom_check_scripts_are_inputs_to_the_plan() {
+    let dir = new_project(&format!("{SMALL}checks: {{ own: {{ description: It passes., run: own.sh }} }}\n"));
+    let script = |text: &str| std::fs::write(dir.path().join("own.sh"), text).expect("a script");
+    let plan = || castrum(dir.path(), &["plan", "--detailed-exitcode"]);
     let missing = plan();
     assert_eq!(code(&missing), 10);
     assert!(text(&missing.stderr).contains("cannot read the script `own.sh`"), "{}", text(&missing.stderr));
     script("echo no interpreter\n");
     assert!(text(&plan().stderr).contains("`own.sh` does not begin with `#!`"));
     script("#!/bin/sh\nexit 0\n");
-    assert_eq!(code(&castrum(folder.path(), &["apply", "--yes"])), 0);
+    assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
     assert_eq!(code(&plan()), 0);
     script("#!/bin/sh\nexit 1\n");
-    assert_eq!(code(&plan()), 2, "another script is another check");
-    std::fs::remove_file(folder.path().join("own.sh")).expect("removed");
-    std::os::unix::fs::symlink("/etc/hostname", folder.path().join("own.sh")).expect("a link");
-    assert!(text(&plan().stderr).contains("leads out of the blueprint's folder"));
+    assert_eq!(code(&plan()), 2, "a changed script should show up in the plan");
+    std::fs::remove_file(dir.path().join("own.sh")).expect("removed");
+    std::os::unix::fs::symlink("/etc/hostname", dir.path().join("own.sh")).expect("a link");
+    assert!(text(&plan().stderr).contains("is outside the blueprint's directory"));
 }
 
 #[test]
-fn a_simulated_cluster_is_found_again_and_gets_a_keyring() {
-    let world = tempfile::tempdir().expect("a folder");
-    let kept = format!("provider: sim, settings: {{ state: {} }}", world.path().join("world.json").display());
-    let folder = folder(&SMALL.replace("provider: sim", &kept));
-    let run = |words: &[&str]| castrum(folder.path(), words);
+fn recover_finds_a_simulated_cluster_and_creates_a_keyring() {
+    let world = tempfile::tempdir().expect("a directory");
+    let site = format!("provider: sim, settings: {{ state: {} }}", world.path().join("world.json").display());
+    let dir = new_project(&SMALL.replace("provider: sim", &site));
+    let run = |args: &[&str]| castrum(dir.path(), args);
     assert_eq!(code(&run(&["recover"])), 1, "there is no cluster yet");
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
     let whole = run(&["recover"]);
     assert_eq!(code(&whole), 0, "{}", text(&whole.stderr));
-    assert!(text(&whole.stderr).contains("nothing is changed"), "{}", text(&whole.stderr));
+    assert!(text(&whole.stderr).contains("nothing to recover"), "{}", text(&whole.stderr));
     insta::assert_snapshot!("recover", text(&whole.stdout));
 
-    std::fs::remove_dir_all(folder.path().join(".castrum")).expect("it was there");
+    std::fs::remove_dir_all(dir.path().join(".castrum")).expect("it was there");
     let json: serde_json::Value =
         serde_json::from_slice(&run(&["recover", "-o", "json"]).stdout).expect("JSON");
     assert_eq!((&json["keyring"], &json["format_version"]), (&"missing".into(), &1.into()));
     assert!(json["findings"].as_array().is_some_and(|findings| findings.len() >= 3), "{json}");
-    for (words, wanted) in
+    for (args, expected_code) in
         [(&["plan"][..], 0), (&["status"], 0), (&["apply", "--yes"], 24), (&["recover"], 64)]
     {
-        let said = run(words);
-        assert_eq!(code(&said), wanted, "{words:?}: {}", text(&said.stderr));
-        let named = text(&said.stderr).contains("castrum recover") || words == ["recover"];
-        assert!(named, "{words:?}: {}", text(&said.stderr));
+        let message = run(args);
+        assert_eq!(code(&message), expected_code, "{args:?}: {}", text(&message.stderr));
+        let named = text(&message.stderr).contains("castrum recover") || args == ["recover"];
+        assert!(named, "{args:?}: {}", text(&message.stderr));
     }
-    assert!(!folder.path().join(".castrum/keyring").exists(), "nobody has said yes");
+    assert!(
+        !dir.path().join(".castrum/keyring").exists(),
+        "an unconfirmed `recover` should not create a keyring"
+    );
     let made = run(&["recover", "--yes"]);
     assert_eq!(code(&made), 0, "{}", text(&made.stderr));
     assert_eq!(code(&run(&["apply", "--yes"])), 0);
-    assert!(text(&run(&["recover"]).stderr).contains("nothing is changed"));
+    assert!(text(&run(&["recover"]).stderr).contains("nothing to recover"));
 }
 
 #[test]
-fn a_destroy_that_cannot_confirm_something_ends_with_30_and_says_how_to_look_for_it() {
-    let folder = folder(SMALL);
-    let path = folder.path().join("cluster.yaml");
-    assert_eq!(code(&castrum(folder.path(), &["apply", "--yes"])), 0);
+fn incomplete_destroy_exits_30_and_prints_the_labels_of_leftovers() {
+    let dir = new_project(SMALL);
+    let path = dir.path().join("cluster.yaml");
+    assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
     let stuck = SMALL.replace("provider: sim", "provider: sim, settings: { faults: { dead: [agents-2] } }");
     std::fs::write(&path, stuck).expect("written");
-    let left = castrum(folder.path(), &["destroy", "--yes"]);
-    let told = text(&left.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(code(&left), 30, "{told}");
-    assert!(told.contains("castrum-resource=here/machine/agents-2"), "{told}");
-    assert!(told.contains("then destroy again"), "{told}");
+    let left = castrum(dir.path(), &["destroy", "--yes"]);
+    let output = text(&left.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(code(&left), 30, "{output}");
+    assert!(output.contains("castrum-resource=here/machine/agents-2"), "{output}");
+    assert!(output.contains("then run `destroy` again"), "{output}");
     std::fs::write(&path, SMALL).expect("written");
-    let ended = castrum(folder.path(), &["destroy", "--yes"]);
+    let ended = castrum(dir.path(), &["destroy", "--yes"]);
     assert_eq!(code(&ended), 0, "{}", text(&ended.stderr));
 }
 
 #[test]
-fn what_the_last_run_failed_at_is_told_until_another_one_has_done_it() {
+fn explain_wait_shows_a_failed_step_until_a_later_run_succeeds() {
     let denied = "provider: sim, settings: { faults: { denied: [agents-2] } }";
-    let folder = folder(&SMALL.replace("provider: sim", denied));
+    let dir = new_project(&SMALL.replace("provider: sim", denied));
     let waits = || -> serde_json::Value {
-        let told = castrum(folder.path(), &["explain", "wait", "agents-2", "-o", "json"]);
-        assert_eq!(code(&told), 0, "{}", text(&told.stderr));
-        serde_json::from_slice(&told.stdout).expect("JSON")
+        let output = castrum(dir.path(), &["explain", "wait", "agents-2", "-o", "json"]);
+        assert_eq!(code(&output), 0, "{}", text(&output.stderr));
+        serde_json::from_slice(&output.stdout).expect("JSON")
     };
-    assert_ne!(code(&castrum(folder.path(), &["apply", "--yes"])), 0);
-    let told = waits();
-    let wait = &told["waits"][0];
-    assert_eq!((&wait["gate"]["kind"], &wait["needs_apply"]), (&"somebody".into(), &true.into()), "{told:#}");
-    assert!(wait["last_seen"].as_str().is_some_and(|seen| seen.contains("not allowed")), "{told:#}");
-    std::fs::write(folder.path().join("cluster.yaml"), SMALL).expect("written");
-    assert_eq!(code(&castrum(folder.path(), &["apply", "--yes"])), 0);
+    assert_ne!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
+    let output = waits();
+    let wait = &output["waits"][0];
+    assert_eq!(
+        (&wait["condition"]["kind"], &wait["needs_apply"]),
+        (&"operator-action".into(), &true.into()),
+        "{output:#}"
+    );
+    assert!(wait["last_seen"].as_str().is_some_and(|seen| seen.contains("not allowed")), "{output:#}");
+    std::fs::write(dir.path().join("cluster.yaml"), SMALL).expect("written");
+    assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
     assert_eq!(waits()["waits"], serde_json::json!([]));
 }

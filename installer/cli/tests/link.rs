@@ -1,4 +1,4 @@
-//! The installer's client against the masters' real server, directly and through a tunnel.
+//! Tests the CLI's master client against the real master API server, directly and through a tunnel.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot be set up has failed")]
 
@@ -15,31 +15,37 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_agent::api::Limits;
 use castrum_agent::identity::{Identity, join};
-use castrum_engine::client::{ClientTls, Dial, Direct, LinkClass, LinkError, MasterClient, Stream};
+use castrum_engine::client::{
+    ClientTls, Dial, DirectDialer, MasterApiError, MasterApiErrorKind, MasterClient, Stream,
+};
 use castrum_model::names::{Digest, Role};
-use castrum_model::trust::{INSTALLER_DNS, node_dns, role_dns};
-use castrum_model::wire::{JoinAnswer, JoinDecision};
+use castrum_model::trust::{CLI_DNS, node_dns, role_dns};
+use castrum_model::wire::{JoinDecision, JoinResponse};
 
-use world::{World, soon};
+use world::{TestCluster, with_deadline};
 
-fn tls(world: &World, names: &[&str]) -> ClientTls {
+fn tls(world: &TestCluster, names: &[&str]) -> ClientTls {
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
     let (certificate, key) = world.pem(&names);
     ClientTls::from_pem(&certificate, &key, world.ca_pem()).unwrap()
 }
 
-fn client(world: &World, number: u8) -> MasterClient {
-    client_as(world, number, &[INSTALLER_DNS])
+fn client(world: &TestCluster, number: u8) -> MasterClient {
+    client_as(world, number, &[CLI_DNS])
 }
 
-fn client_as(world: &World, number: u8, names: &[&str]) -> MasterClient {
+fn client_as(world: &TestCluster, number: u8, names: &[&str]) -> MasterClient {
     let at = SocketAddr::new(world.address(number), world.port);
-    MasterClient::new(format!("masters-{number}").parse().unwrap(), Arc::new(Direct(at)), tls(world, names))
+    MasterClient::new(
+        format!("masters-{number}").parse().unwrap(),
+        Arc::new(DirectDialer(at)),
+        tls(world, names),
+    )
 }
 
 #[tokio::test]
-async fn it_publishes_watches_and_asks() {
-    let world = World::new(1);
+async fn client_publishes_manifests_watches_and_queries_status() {
+    let world = TestCluster::new(1);
     let mut master = world.master(1).await;
     let client = client(&world, 1);
     assert_eq!(client.self_status().await.unwrap().node.as_str(), "masters-1");
@@ -52,26 +58,27 @@ async fn it_publishes_watches_and_asks() {
     assert!(client.publish(&manifests).await.unwrap().refused.is_empty());
     let older = client.publish(&[world.manifest("masters-1", 1, None)]).await.unwrap();
     assert!(older.refused.values().next().unwrap().contains("older"));
-    soon("its manifest", master.manifest.wait_for(Option::is_some)).await.unwrap();
+    with_deadline("its manifest", master.manifest.wait_for(Option::is_some)).await.unwrap();
     let seen = client.watch(0).await.unwrap();
     assert_eq!(seen.published.len(), 2);
-    let (next, ()) =
-        tokio::join!(client.watch(seen.cursor), async { master.say(|status| status.generation = 2) });
+    let (next, ()) = tokio::join!(client.watch(seen.cursor), async {
+        master.update_status(|status| status.generation = 2);
+    });
     let next = next.unwrap();
     assert!(next.cursor > seen.cursor && next.published.is_empty());
     assert_eq!(next.statuses[0].status.generation, 2);
 }
 
 #[tokio::test]
-async fn it_admits_a_node() {
-    let world = World::new(1);
+async fn client_approves_a_join_request() {
+    let world = TestCluster::new(1);
     let _master = world.master(1).await;
     let client = client(&world, 1);
     let identity = Identity::load(&world.fresh("agents-7", Role::Agent, 1)).unwrap();
     let node = identity.clone();
-    let joining = tokio::spawn(async move { join::until_admitted(&node).await });
+    let joining = tokio::spawn(async move { join::wait_for_certificate(&node).await });
     let mut after = 0;
-    let request = soon("a request", async {
+    let request = with_deadline("a request", async {
         loop {
             let seen = client.watch(after).await.unwrap();
             after = seen.cursor;
@@ -82,43 +89,54 @@ async fn it_admits_a_node() {
     })
     .await;
     let certificate = world.certify_request(&request, "agents-7", Role::Agent, world.address(7));
-    let answer = JoinAnswer::Admitted { certificate };
+    let answer = JoinResponse::Approved { certificate };
     let csr = Digest::of(&request.statement.csr);
-    client.decide_joins(&[JoinDecision { node: request.statement.node, csr, answer }]).await.unwrap();
-    soon("admitted", joining).await.unwrap().unwrap();
+    client
+        .decide_joins(&[JoinDecision { node: request.statement.node, csr, response: answer }])
+        .await
+        .unwrap();
+    with_deadline("admitted", joining).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn errors_have_a_class() {
-    let world = World::new(3);
+async fn link_errors_are_classified() {
+    let world = TestCluster::new(3);
     let refused = client(&world, 1).self_status().await.unwrap_err();
-    assert!(matches!(refused, LinkError::Unreachable { .. }), "{refused:?}");
-    assert_eq!(refused.class(), LinkClass::Unreachable);
+    assert!(matches!(refused, MasterApiError::Unreachable { .. }), "{refused:?}");
+    assert_eq!(refused.class(), MasterApiErrorKind::Unreachable);
 
     let _master = world.master(1).await;
     let node = client_as(&world, 1, &[&node_dns(&"agents-7".parse().unwrap()), &role_dns(Role::Agent)]);
     let error = node.watch(0).await.unwrap_err();
-    assert!(matches!(error, LinkError::Refused { status: 403, .. }), "{error:?}");
-    assert_eq!(error.class(), LinkClass::Http);
+    assert!(matches!(error, MasterApiError::Refused { status: 403, .. }), "{error:?}");
+    assert_eq!(error.class(), MasterApiErrorKind::Http);
 
-    let theirs = World::new(1);
+    let theirs = TestCluster::new(1);
     let at = SocketAddr::new(world.address(1), world.port);
     let foreign_ca =
-        MasterClient::new("masters-1".parse().unwrap(), Arc::new(Direct(at)), tls(&theirs, &[INSTALLER_DNS]));
-    assert_eq!(foreign_ca.watch(0).await.unwrap_err().class(), LinkClass::TlsRefused, "we do not trust them");
-    let (certificate, key) = theirs.pem(&[INSTALLER_DNS.to_owned()]);
+        MasterClient::new("masters-1".parse().unwrap(), Arc::new(DirectDialer(at)), tls(&theirs, &[CLI_DNS]));
+    assert_eq!(
+        foreign_ca.watch(0).await.unwrap_err().class(),
+        MasterApiErrorKind::TlsRefused,
+        "we do not trust them"
+    );
+    let (certificate, key) = theirs.pem(&[CLI_DNS.to_owned()]);
     let mixed = ClientTls::from_pem(&certificate, &key, world.ca_pem()).unwrap();
-    let foreign_key = MasterClient::new("masters-1".parse().unwrap(), Arc::new(Direct(at)), mixed);
+    let foreign_key = MasterClient::new("masters-1".parse().unwrap(), Arc::new(DirectDialer(at)), mixed);
     let error = foreign_key.watch(0).await.unwrap_err();
-    assert_eq!(error.class(), LinkClass::TlsRefused, "they do not trust us: {error:?}");
+    assert_eq!(error.class(), MasterApiErrorKind::TlsRefused, "they do not trust us: {error:?}");
     let misnamed =
-        MasterClient::new("masters-2".parse().unwrap(), Arc::new(Direct(at)), tls(&world, &[INSTALLER_DNS]));
-    assert_eq!(misnamed.watch(0).await.unwrap_err().class(), LinkClass::TlsRefused, "another master answers");
-    assert_eq!(ClientTls::from_pem("x", "y", "z").unwrap_err().class(), LinkClass::Ours);
+        MasterClient::new("masters-2".parse().unwrap(), Arc::new(DirectDialer(at)), tls(&world, &[CLI_DNS]));
+    assert_eq!(
+        misnamed.watch(0).await.unwrap_err().class(),
+        MasterApiErrorKind::TlsRefused,
+        "another master answers"
+    );
+    assert_eq!(ClientTls::from_pem("x", "y", "z").unwrap_err().class(), MasterApiErrorKind::Local);
 }
 
 #[tokio::test]
-async fn a_frozen_master_is_unreachable_in_time() {
+async fn frozen_master_times_out_as_unreachable() {
     struct Frozen;
     #[async_trait]
     impl Dial for Frozen {
@@ -131,16 +149,15 @@ async fn a_frozen_master_is_unreachable_in_time() {
             Ok(Box::new(ours))
         }
     }
-    let world = World::new(1);
-    let client =
-        MasterClient::new("masters-1".parse().unwrap(), Arc::new(Frozen), tls(&world, &[INSTALLER_DNS]))
-            .connect_within(Duration::from_millis(200));
-    let error = soon("an end", client.watch(0)).await.unwrap_err();
-    assert!(matches!(error, LinkError::TimedOut { .. }), "{error:?}");
-    assert_eq!(error.class(), LinkClass::Unreachable);
+    let world = TestCluster::new(1);
+    let client = MasterClient::new("masters-1".parse().unwrap(), Arc::new(Frozen), tls(&world, &[CLI_DNS]))
+        .with_connect_timeout(Duration::from_millis(200));
+    let error = with_deadline("an end", client.watch(0)).await.unwrap_err();
+    assert!(matches!(error, MasterApiError::TimedOut { .. }), "{error:?}");
+    assert_eq!(error.class(), MasterApiErrorKind::Unreachable);
 }
 
-/// Bytes are copied by somebody in between, as by an SSH channel.
+/// A connection through a relay that copies bytes, like an SSH channel.
 struct Tunnel {
     to: SocketAddr,
     dialled: AtomicUsize,
@@ -158,25 +175,26 @@ impl Dial for Tunnel {
 }
 
 #[tokio::test]
-async fn a_tunnel_is_as_good_and_is_dialled_again_when_it_closed() {
-    let world = World::new(1);
-    let master = world.master_with(1, Limits { head: Duration::from_secs(2), ..Limits::default() }).await;
+async fn tunnel_connection_is_reused_and_redialled_after_closing() {
+    let world = TestCluster::new(1);
+    let master =
+        world.master_with(1, Limits { header_timeout: Duration::from_secs(2), ..Limits::default() }).await;
     let tunnel = Arc::new(Tunnel { to: master.address, dialled: AtomicUsize::new(0) });
     let dial: Arc<dyn Dial> = tunnel.clone();
-    let client = MasterClient::new("masters-1".parse().unwrap(), dial, tls(&world, &[INSTALLER_DNS]));
+    let client = MasterClient::new("masters-1".parse().unwrap(), dial, tls(&world, &[CLI_DNS]));
     for _ in 0..5 {
         client.self_status().await.unwrap();
     }
     assert_eq!(tunnel.dialled.load(Ordering::SeqCst), 1, "one connection is enough");
-    // The master closes what is idle.
+    // The master closes idle connections.
     tokio::time::sleep(Duration::from_secs(4)).await;
     client.self_status().await.unwrap();
     assert_eq!(tunnel.dialled.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
-async fn many_manifests_go_in_batches() {
-    let world = World::new(1);
+async fn many_manifests_are_published_in_batches() {
+    let world = TestCluster::new(1);
     let _master = world.master(1).await;
     let many: Vec<_> =
         (1..=12).map(|number| world.large_manifest(&format!("agents-{number}"), 1, 1 << 20)).collect();

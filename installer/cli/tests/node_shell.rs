@@ -1,4 +1,4 @@
-//! A person's terminal connected to a shell on a real SSH server.
+//! Tests an interactive terminal connected to a shell on a real SSH server.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
 
@@ -16,83 +16,83 @@ use castrum_transport::{ExitStatus, Session};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-use support::{SOON, Server, run};
+use support::{Server, TIMEOUT, run};
 
-/// Both sides of a terminal: the one that a person has before them, and the one that programs use.
+/// Opens a pseudo-terminal. Returns the user's side and the program's side.
 fn terminal() -> (File, OwnedFd) {
-    let person = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
-    grantpt(&person).unwrap();
-    unlockpt(&person).unwrap();
-    let name = ptsname(&person, Vec::new()).unwrap().into_string().unwrap();
+    let pty = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
+    grantpt(&pty).unwrap();
+    unlockpt(&pty).unwrap();
+    let name = ptsname(&pty, Vec::new()).unwrap().into_string().unwrap();
     let program = File::options().read(true).write(true).open(name).unwrap();
-    (person.into(), program.into())
+    (pty.into(), program.into())
 }
 
-fn resize(person: &File, columns: u16, rows: u16) {
+fn resize(pty: &File, columns: u16, rows: u16) {
     let size = Winsize { ws_col: columns, ws_row: rows, ws_xpixel: 0, ws_ypixel: 0 };
-    tcsetwinsize(person, size).unwrap();
+    tcsetwinsize(pty, size).unwrap();
 }
 
 /// Reads the screen until it shows `text`.
-fn wait_for(person: &mut File, shown: &mut String, text: &str) {
+fn wait_for(pty: &mut File, shown: &mut String, text: &str) {
     let mut buffer = [0; 4096];
     while !shown.contains(text) {
-        let read = person.read(&mut buffer);
+        let read = pty.read(&mut buffer);
         let length = read.unwrap_or_else(|error| panic!("{error}: no {text:?} in {shown:?}"));
         shown.push_str(&String::from_utf8_lossy(&buffer[..length]));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_terminal_works_on_the_node_and_is_itself_again_afterwards() {
+async fn remote_shell_works_and_restores_the_terminal_mode() {
     let server = Server::start();
-    let session = Session::connect(&server.target(), &server.auth(), server.pinned(), SOON).await.unwrap();
-    let (mut person, program) = terminal();
-    resize(&person, 91, 31);
+    let session = Session::connect(&server.target(), &server.auth(), server.pinned(), TIMEOUT).await.unwrap();
+    let (mut pty, program) = terminal();
+    resize(&pty, 91, 31);
     let before = tcgetattr(&program).unwrap();
     let user = std::thread::spawn(move || {
         let mut shown = String::new();
-        person.write_all(b"stty size; echo on-$TERM\n").unwrap();
-        wait_for(&mut person, &mut shown, "31 91");
-        wait_for(&mut person, &mut shown, "on-vt220");
-        resize(&person, 71, 21);
+        pty.write_all(b"stty size; echo on-$TERM\n").unwrap();
+        wait_for(&mut pty, &mut shown, "31 91");
+        wait_for(&mut pty, &mut shown, "on-vt220");
+        resize(&pty, 71, 21);
         run(&["kill", "-s", "WINCH", &std::process::id().to_string()]);
-        person.write_all(b"until stty size | grep -q ^21; do sleep 0.05; done; stty size\n").unwrap();
-        wait_for(&mut person, &mut shown, "21 71");
-        // An interrupt is a key like any other: it must end the command there, not this program.
-        person.write_all(b"sh -c 'echo sleeping-$((6 * 7)); exec sleep 1000'\n").unwrap();
-        wait_for(&mut person, &mut shown, "sleeping-42");
-        person.write_all(b"\x03").unwrap();
-        person.write_all(b"exit 9\n").unwrap();
-        person
+        pty.write_all(b"until stty size | grep -q ^21; do sleep 0.05; done; stty size\n").unwrap();
+        wait_for(&mut pty, &mut shown, "21 71");
+        // Ctrl-C must be forwarded and interrupt the remote command, not this process.
+        pty.write_all(b"sh -c 'echo sleeping-$((6 * 7)); exec sleep 1000'\n").unwrap();
+        wait_for(&mut pty, &mut shown, "sleeping-42");
+        pty.write_all(b"\x03").unwrap();
+        pty.write_all(b"exit 9\n").unwrap();
+        pty
     });
     let here = Terminal { input: program.try_clone().unwrap(), output: program.try_clone().unwrap() };
     let work = shell(&session, here, Some("vt220"));
     let status = tokio::time::timeout(Duration::from_secs(30), work).await.unwrap().unwrap();
     assert_eq!(status, ExitStatus::Code(9));
-    let _person = user.join().unwrap();
+    let _pty = user.join().unwrap();
     let after = tcgetattr(&program).unwrap();
     assert_eq!(after.local_modes, before.local_modes);
     assert!(after.local_modes.contains(LocalModes::ECHO | LocalModes::ICANON));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_dies_gives_the_terminal_back() {
+async fn terminal_mode_is_restored_when_the_node_dies() {
     let mut server = Server::start();
-    let session = Session::connect(&server.target(), &server.auth(), server.pinned(), SOON).await.unwrap();
-    let (person, program) = terminal();
+    let session = Session::connect(&server.target(), &server.auth(), server.pinned(), TIMEOUT).await.unwrap();
+    let (pty, program) = terminal();
     let here = Terminal { input: program.try_clone().unwrap(), output: program.try_clone().unwrap() };
     let death = async {
-        let deadline = tokio::time::Instant::now() + SOON;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while tcgetattr(&program).unwrap().local_modes.contains(LocalModes::ECHO) {
             assert!(tokio::time::Instant::now() < deadline, "the terminal never entered raw mode");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         server.kill();
     };
-    let work = tokio::time::timeout(2 * SOON, shell(&session, here, None));
+    let work = tokio::time::timeout(2 * TIMEOUT, shell(&session, here, None));
     let (result, ()) = tokio::join!(work, death);
     assert!(result.unwrap().is_err());
     assert!(tcgetattr(&program).unwrap().local_modes.contains(LocalModes::ECHO));
-    drop(person);
+    drop(pty);
 }

@@ -1,4 +1,4 @@
-//! What programs read: whole or not at all, with the reason.
+//! Tests machine-readable and piped output: it is either complete, or the command fails with an error.
 
 use std::fs::File;
 use std::path::Path;
@@ -15,48 +15,48 @@ groups:
 stack: { name: swarm }
 ";
 
-fn castrum(folder: &Path, words: &[&str]) -> Command {
+fn castrum(dir: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_castrum"));
-    command.args(words).current_dir(folder).env_clear().env("HOME", folder).stdin(Stdio::null());
+    command.args(args).current_dir(dir).env_clear().env("HOME", dir).stdin(Stdio::null());
     command
 }
 
-fn folder(blueprint: &str) -> TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::write(folder.path().join("cluster.yaml"), blueprint).expect("written");
-    folder
+fn new_project(blueprint: &str) -> TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("cluster.yaml"), blueprint).expect("written");
+    dir
 }
 
-fn said(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[test]
-fn data_that_cannot_be_written_is_a_failure() {
-    let folder = folder(SMALL);
-    for words in [&["completion", "bash"][..], &["get", "nodes"], &["plan", "-o", "json"], &["graph"]] {
+fn failing_to_write_stdout_exits_with_an_error() {
+    let dir = new_project(SMALL);
+    for args in [&["completion", "bash"][..], &["get", "nodes"], &["plan", "-o", "json"], &["graph"]] {
         let full = File::options().write(true).open("/dev/full").expect("a full disk");
-        let output = castrum(folder.path(), words).stdout(full).output().expect("castrum runs");
-        assert_eq!(output.status.code(), Some(1), "{words:?}: {}", said(&output));
-        assert!(said(&output).contains("cannot write the result: "), "{words:?}: {}", said(&output));
+        let output = castrum(dir.path(), args).stdout(full).output().expect("castrum runs");
+        assert_eq!(output.status.code(), Some(1), "{args:?}: {}", stderr(&output));
+        assert!(stderr(&output).contains("failed to write the output: "), "{args:?}: {}", stderr(&output));
     }
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_failure() {
-    let folder = folder(SMALL);
-    for words in [&["completion", "zsh"][..], &["get", "nodes"], &["graph"]] {
+fn closed_stdout_pipe_is_not_an_error() {
+    let dir = new_project(SMALL);
+    for args in [&["completion", "zsh"][..], &["get", "nodes"], &["graph"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        let output = castrum(folder.path(), words).stdout(writer).output().expect("castrum runs");
-        assert_eq!((output.status.code(), said(&output).as_str()), (Some(0), ""), "{words:?}");
+        let output = castrum(dir.path(), args).stdout(writer).output().expect("castrum runs");
+        assert_eq!((output.status.code(), stderr(&output).as_str()), (Some(0), ""), "{args:?}");
     }
 }
 
 #[test]
-fn every_drawing_has_its_data() {
-    let folder = folder(SMALL);
-    let draw = |words: &[&str]| castrum(folder.path(), words).output().expect("castrum runs").stdout;
+fn graph_supports_json_and_dot_output() {
+    let dir = new_project(SMALL);
+    let draw = |args: &[&str]| castrum(dir.path(), args).output().expect("castrum runs").stdout;
     let data: serde_json::Value = serde_json::from_slice(&draw(&["graph", "-o", "json"])).expect("JSON");
     assert!(data["format_version"].is_u64() && data["vertices"].is_array(), "{data:#}");
     assert!(draw(&["graph"]).starts_with(b"digraph"));
@@ -64,121 +64,132 @@ fn every_drawing_has_its_data() {
 }
 
 #[test]
-fn programs_get_the_findings_of_a_blueprint_as_data_from_every_command() {
-    let folder = folder("apiVersion: castrum/v1\nname: [a]\nsites: 3\n");
-    for words in [&["plan", "-o", "json"][..], &["apply", "--yes", "-o", "json"], &["graph", "-o", "json"]] {
-        let output = castrum(folder.path(), words).output().expect("castrum runs");
-        assert_eq!(output.status.code(), Some(10), "{words:?}");
-        let text = said(&output);
+fn json_output_includes_blueprint_errors_for_every_command() {
+    let dir = new_project("apiVersion: castrum/v1\nname: [a]\nsites: 3\n");
+    for args in [&["plan", "-o", "json"][..], &["apply", "--yes", "-o", "json"], &["graph", "-o", "json"]] {
+        let output = castrum(dir.path(), args).output().expect("castrum runs");
+        assert_eq!(output.status.code(), Some(10), "{args:?}");
+        let text = stderr(&output);
         let last: serde_json::Value =
             serde_json::from_str(text.lines().last().expect("a line")).expect("JSON");
-        assert_eq!(last["findings"].as_array().expect("a list").len(), 3, "{words:?}: {last:#}");
+        assert_eq!(last["findings"].as_array().expect("a list").len(), 3, "{args:?}: {last:#}");
         assert!(!text.contains("error: cluster.yaml"), "one `error:` a finding\n{text}");
     }
 }
 
 #[test]
-fn whoever_has_spoilt_the_lock_file_or_the_journal_is_told_so() {
-    let folder = folder(SMALL);
-    std::fs::write(folder.path().join("castrum.lock"), "<<<<<<< HEAD\n").expect("written");
-    for words in [&["status"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
-        let output = castrum(folder.path(), words).output().expect("castrum runs");
-        assert_eq!(output.status.code(), Some(1), "{words:?}");
-        assert!(said(&output).contains("hint: take it back from version control"), "{}", said(&output));
+fn corrupt_lock_file_and_journal_are_reported() {
+    let dir = new_project(SMALL);
+    std::fs::write(dir.path().join("castrum.lock"), "<<<<<<< HEAD\n").expect("written");
+    for args in [&["status"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
+        let output = castrum(dir.path(), args).output().expect("castrum runs");
+        assert_eq!(output.status.code(), Some(1), "{args:?}");
+        assert!(
+            stderr(&output).contains("hint: restore the lock file from version control"),
+            "{}",
+            stderr(&output)
+        );
     }
-    std::fs::create_dir_all(folder.path().join(".castrum")).expect("a folder");
-    std::fs::write(folder.path().join(".castrum/journal.jsonl"), "rubbish\n").expect("written");
-    let output = castrum(folder.path(), &["events"]).output().expect("castrum runs");
-    assert!(said(&output).contains("1 line of the journal cannot be read"), "{}", said(&output));
-    assert!(!said(&output).contains("there is no journal"), "{}", said(&output));
+    std::fs::create_dir_all(dir.path().join(".castrum")).expect("a directory");
+    std::fs::write(dir.path().join(".castrum/journal.jsonl"), "rubbish\n").expect("written");
+    let output = castrum(dir.path(), &["events"]).output().expect("castrum runs");
+    assert!(stderr(&output).contains("skipped 1 unreadable line of the journal"), "{}", stderr(&output));
 }
 
 #[test]
-fn what_a_blueprint_or_a_command_names_and_is_not_there_is_shown() {
+fn unknown_stacks_and_components_are_reported() {
     for stack in ["nosuch", "./nosuch"] {
-        let folder = folder(&SMALL.replace("swarm", stack));
-        let output = castrum(folder.path(), &["plan"]).output().expect("castrum runs");
+        let dir = new_project(&SMALL.replace("swarm", stack));
+        let output = castrum(dir.path(), &["plan"]).output().expect("castrum runs");
         assert_eq!(output.status.code(), Some(10));
-        let place = "cluster.yaml:6:16: error: ";
-        assert!(said(&output).starts_with(place), "{}", said(&output));
+        let prefix = "cluster.yaml:6:16: error: ";
+        assert!(stderr(&output).starts_with(prefix), "{}", stderr(&output));
     }
-    let folder = folder(SMALL);
+    let dir = new_project(SMALL);
     let output =
-        castrum(folder.path(), &["node", "logs", "masters-1", "nosuch"]).output().expect("castrum runs");
+        castrum(dir.path(), &["node", "logs", "masters-1", "nosuch"]).output().expect("castrum runs");
     assert_eq!(output.status.code(), Some(64));
-    assert!(said(&output).contains("the stack has no component `nosuch`"), "{}", said(&output));
+    assert!(stderr(&output).contains("the stack has no component `nosuch`"), "{}", stderr(&output));
+}
+
+#[test]
+fn node_ssh_refuses_simulated_nodes() {
+    let dir = new_project(SMALL);
+    assert!(castrum(dir.path(), &["apply", "--yes"]).output().expect("castrum runs").status.success());
+    let output = castrum(dir.path(), &["node", "ssh", "masters-1"]).output().expect("castrum runs");
+    assert!(!output.status.success());
+    assert!(stderr(&output).contains("simulated nodes do not accept SSH logins"), "{}", stderr(&output));
 }
 
 /// Runs a bash script in which `castrum` is the program under test.
-fn shell(folder: &Path, script: &str) -> Output {
+fn shell(dir: &Path, script: &str) -> Output {
     let script = format!("set -o pipefail; castrum() {{ \"$CASTRUM\" \"$@\"; }}; {script}");
     let mut bash = Command::new("bash");
-    bash.args(["-c", &script]).current_dir(folder).env_clear().stdin(Stdio::null());
-    bash.env("HOME", folder).env("PATH", "/usr/bin:/bin").env("CASTRUM", env!("CARGO_BIN_EXE_castrum"));
+    bash.args(["-c", &script]).current_dir(dir).env_clear().stdin(Stdio::null());
+    bash.env("HOME", dir).env("PATH", "/usr/bin:/bin").env("CASTRUM", env!("CARGO_BIN_EXE_castrum"));
     bash.output().expect("bash runs")
 }
 
 #[test]
 fn validate_and_fmt_read_pipes_and_other_commands_explain_why_not() {
     let check = "checks: { own: { description: It works., run: own.sh } }\n";
-    let folder = folder(&format!("{SMALL}{check}").replace("name: small", "name:    small"));
-    std::fs::write(folder.path().join("own.sh"), "#!/bin/sh\n").expect("written");
+    let dir = new_project(&format!("{SMALL}{check}").replace("name: small", "name:    small"));
+    std::fs::write(dir.path().join("own.sh"), "#!/bin/sh\n").expect("written");
     for input in ["- < <(cat cluster.yaml)", "/dev/stdin < cluster.yaml", "<(cat cluster.yaml)"] {
-        let run = |command: &str| shell(folder.path(), &format!("castrum {command} {input}"));
+        let run = |command: &str| shell(dir.path(), &format!("castrum {command} {input}"));
         let validated = run("validate");
-        assert!(validated.status.success(), "{input}: {}", said(&validated));
+        assert!(validated.status.success(), "{input}: {}", stderr(&validated));
         let formatted = run("fmt");
         let text = String::from_utf8_lossy(&formatted.stdout);
         assert!(formatted.status.success() && text.contains("\nname: small\n"), "{input}: {text}");
         assert_eq!(run("fmt --check").status.code(), Some(2), "{input}");
         for command in ["plan", "apply --yes", "events", "get nodes -f"] {
             let refused = run(command);
-            assert_eq!(refused.status.code(), Some(64), "{command} {input}: {}", said(&refused));
-            assert!(said(&refused).contains("the lock file"), "{}", said(&refused));
+            assert_eq!(refused.status.code(), Some(64), "{command} {input}: {}", stderr(&refused));
+            assert!(stderr(&refused).contains("the lock file"), "{}", stderr(&refused));
         }
     }
-    assert_eq!(std::fs::read_dir(folder.path()).expect("a folder").count(), 2, "no file was written");
+    assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 2, "no file was written");
 }
 
 #[test]
 fn piped_output_is_complete() {
     let group = "agents-with-a-name-that-is-very-long";
-    let folder =
-        folder(&SMALL.replace("stack:", &format!("  {group}: {{ role: agent, count: 45 }}\nstack:")));
-    let stdout = |words: &[&str]| {
-        let output = castrum(folder.path(), words).output().expect("castrum runs");
-        assert!(output.status.success(), "{words:?}: {}", said(&output));
+    let dir =
+        new_project(&SMALL.replace("stack:", &format!("  {group}: {{ role: agent, count: 45 }}\nstack:")));
+    let stdout = |args: &[&str]| {
+        let output = castrum(dir.path(), args).output().expect("castrum runs");
+        assert!(output.status.success(), "{args:?}: {}", stderr(&output));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let events = stdout(&["apply", "--yes", "-o", "yaml"]);
     assert!(events.lines().count() > 10 && events.lines().all(|line| line.starts_with("--- {")), "{events}");
-    for words in
-        [&["get", "nodes"][..], &["get", "resources"], &["get", "checks"], &["status"], &["timeline"]]
+    for args in [&["get", "nodes"][..], &["get", "resources"], &["get", "checks"], &["status"], &["timeline"]]
     {
-        let text = stdout(words);
-        assert!(!text.contains('…') && text.contains(&format!("{group}-27 ")), "{words:?}\n{text}");
+        let text = stdout(args);
+        assert!(!text.contains('…') && text.contains(&format!("{group}-27 ")), "{args:?}\n{text}");
     }
     assert!(stdout(&["get", "nodes"]).contains(" 10.0.0.61 ") && stdout(&["status"]).contains("10.0.0.61 "));
 }
 
 #[test]
 fn a_run_survives_closed_pipes() {
-    let folder = folder(SMALL);
-    for words in
+    let dir = new_project(SMALL);
+    for args in
         [&["apply", "--yes", "-vvv"][..], &["apply", "--yes", "-o", "json"], &["events"], &["validate"]]
     {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        let mut command = castrum(folder.path(), words);
+        let mut command = castrum(dir.path(), args);
         let status = command.stdout(writer.try_clone().expect("a copy")).stderr(writer).status();
-        assert_eq!(status.expect("castrum runs").code(), Some(0), "{words:?}");
+        assert_eq!(status.expect("castrum runs").code(), Some(0), "{args:?}");
     }
 }
 
 #[test]
 fn a_lock_file_in_another_format_is_refused_with_the_next_step() {
-    let folder = folder(SMALL);
-    let path = folder.path().join("castrum.lock");
+    let dir = new_project(SMALL);
+    let path = dir.path().join("castrum.lock");
     for (format, cause, hint) in [
         (
             1,
@@ -189,8 +200,8 @@ fn a_lock_file_in_another_format_is_refused_with_the_next_step() {
     ] {
         let lock = format!(r#"{{ "format_version": {format}, "cluster": "0123456789ab", "name": "small" }}"#);
         std::fs::write(&path, &lock).expect("written");
-        let output = castrum(folder.path(), &["apply", "--yes"]).output().expect("castrum runs");
-        let text = said(&output).split_whitespace().collect::<Vec<_>>().join(" ");
+        let output = castrum(dir.path(), &["apply", "--yes"]).output().expect("castrum runs");
+        let text = stderr(&output).split_whitespace().collect::<Vec<_>>().join(" ");
         assert_eq!(output.status.code(), Some(1), "{text}");
         assert!(text.contains(cause) && text.contains(hint), "{text}");
         assert_eq!(std::fs::read_to_string(&path).expect("still there"), lock);

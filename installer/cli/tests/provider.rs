@@ -1,4 +1,4 @@
-//! Providers as executables of their own, from the command line: listed, held to the contract, and used by a blueprint.
+//! Tests external provider executables through the CLI: listing, conformance checks and use in a blueprint.
 
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A blueprint whose site is another's executable.
-const ELSEWHERE: &str = "\
+/// A blueprint whose site uses an external provider.
+const EXTERNAL_PROVIDER_BLUEPRINT: &str = "\
 apiVersion: castrum/v1
 name: small
 sites:
@@ -23,30 +23,30 @@ groups:
   agents: { role: agent, count: 1 }
 ";
 
-/// A folder with a blueprint, and with the example as an executable in `bin`.
-fn folder(blueprint: &str) -> TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::write(folder.path().join("cluster.yaml"), blueprint).expect("written");
-    let bin = folder.path().join("bin");
-    std::fs::create_dir(&bin).expect("a folder");
+/// Creates a directory with a blueprint and with the example provider in `bin`.
+fn new_project(blueprint: &str) -> TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("cluster.yaml"), blueprint).expect("written");
+    let bin = dir.path().join("bin");
+    std::fs::create_dir(&bin).expect("a directory");
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../providers/examples/provider.py");
     symlink(example, bin.join("castrum-provider-example")).expect("a link");
-    folder
+    dir
 }
 
-fn program(folder: &TempDir, name: &str, text: &str) {
-    let path = folder.path().join("bin").join(name);
+fn write_executable(dir: &TempDir, name: &str, text: &str) {
+    let path = dir.path().join("bin").join(name);
     std::fs::write(&path, text).expect("written");
     std::fs::set_permissions(&path, Permissions::from_mode(0o755)).expect("executable");
 }
 
-fn castrum(folder: &TempDir, words: &[&str]) -> Output {
-    let path = format!("bin:{}:/usr/local/bin:/usr/bin:/bin", folder.path().join("bin").display());
+fn castrum(dir: &TempDir, args: &[&str]) -> Output {
+    let path = format!("bin:{}:/usr/local/bin:/usr/bin:/bin", dir.path().join("bin").display());
     Command::new(env!("CARGO_BIN_EXE_castrum"))
-        .args(words)
-        .current_dir(folder.path())
+        .args(args)
+        .current_dir(dir.path())
         .env_clear()
-        .env("HOME", folder.path())
+        .env("HOME", dir.path())
         .env("PATH", path)
         .stdin(Stdio::null())
         .output()
@@ -70,12 +70,12 @@ fn json(output: &Output) -> Value {
 }
 
 #[test]
-fn the_list_has_what_is_built_in_and_what_is_found_with_what_each_can_do() {
-    let folder = folder(ELSEWHERE);
-    program(&folder, "castrum-provider-broken", "#!/bin/sh\necho no library >&2\nexit 1\n");
-    program(&folder, "castrum-provider-Loud!", "#!/bin/sh\nexit 1\n");
-    std::fs::write(folder.path().join("bin/castrum-provider-notes"), "no program").expect("written");
-    let listed = castrum(&folder, &["provider", "list", "-o", "json"]);
+fn provider_list_shows_builtin_and_external_providers_with_capabilities() {
+    let dir = new_project(EXTERNAL_PROVIDER_BLUEPRINT);
+    write_executable(&dir, "castrum-provider-broken", "#!/bin/sh\necho no library >&2\nexit 1\n");
+    write_executable(&dir, "castrum-provider-Loud!", "#!/bin/sh\nexit 1\n");
+    std::fs::write(dir.path().join("bin/castrum-provider-notes"), "no program").expect("written");
+    let listed = castrum(&dir, &["provider", "list", "-o", "json"]);
     assert_eq!(code(&listed), Some(0), "{}", err(&listed));
     let listed = json(&listed);
     let provider = |name: &str| {
@@ -84,26 +84,26 @@ fn the_list_has_what_is_built_in_and_what_is_found_with_what_each_can_do() {
     };
     assert_eq!(provider("sim")["path"], Value::Null);
     assert_eq!(provider("example")["version"], "1");
-    assert_eq!(provider("example")["abilities"]["kinds"], serde_json::json!(["network", "machine"]));
-    let path = folder.path().join("bin/castrum-provider-example");
+    assert_eq!(provider("example")["capabilities"]["kinds"], serde_json::json!(["network", "machine"]));
+    let path = dir.path().join("bin/castrum-provider-example");
     assert_eq!(provider("example")["path"], path.display().to_string());
     let broken = provider("broken")["failure"]["message"].to_string();
     assert!(broken.contains("no library"), "{broken}");
     assert_eq!((provider("notes"), provider("Loud!")), (Value::Null, Value::Null));
-    let table = out(&castrum(&folder, &["provider", "list"]));
+    let table = out(&castrum(&dir, &["provider", "list"]));
     assert!(table.contains("built in") && table.contains("castrum-provider-"), "{table}");
 }
 
 #[test]
-fn a_provider_is_held_to_the_contract_check_by_check() {
-    let folder = folder(ELSEWHERE);
-    let words = ["provider", "check", "sim", "--yes", "--unreachable", "faults={\"before\":1}"];
-    let sim = castrum(&folder, &words);
+fn provider_check_reports_each_conformance_check() {
+    let dir = new_project(EXTERNAL_PROVIDER_BLUEPRINT);
+    let args = ["provider", "check", "sim", "--yes", "--unreachable", "faults={\"before\":1}"];
+    let sim = castrum(&dir, &args);
     assert_eq!(code(&sim), Some(0), "{}", out(&sim));
     assert!(out(&sim).lines().count() >= 20 && !out(&sim).contains("skipped"), "{}", out(&sim));
-    assert!(err(&sim).contains("`sim` keeps to the contract"), "{}", err(&sim));
-    let words = ["provider", "check", "example", "--blueprint", "cluster.yaml", "--site", "here", "-y"];
-    let example = castrum(&folder, &[&words[..], &["-o", "json"]].concat());
+    assert!(err(&sim).contains("`sim` conforms to the provider contract"), "{}", err(&sim));
+    let args = ["provider", "check", "example", "--blueprint", "cluster.yaml", "--site", "here", "-y"];
+    let example = castrum(&dir, &[&args[..], &["-o", "json"]].concat());
     assert_eq!(code(&example), Some(0), "{}", err(&example));
     let example = json(&example);
     let verdict = |name: &str| {
@@ -111,40 +111,40 @@ fn a_provider_is_held_to_the_contract_check_by_check() {
         let check = checks.iter().find(|check| check["check"] == name).expect("the check");
         (check["verdict"].clone(), check["reason"].clone())
     };
-    assert_eq!(verdict("interrupted-make"), ("ok".into(), Value::Null));
-    assert_eq!(verdict("blind").0, "skipped", "nothing was said that makes the place unreachable");
-    assert_eq!(example["left_over"], Value::Null);
-    let state = std::fs::read_to_string(folder.path().join("state.json")).expect("the place");
+    assert_eq!(verdict("interrupted-create"), ("ok".into(), Value::Null));
+    assert_eq!(verdict("unobserved").0, "skipped", "the check needs `--unreachable`");
+    assert_eq!(example["cleanup_error"], Value::Null);
+    let state = std::fs::read_to_string(dir.path().join("state.json")).expect("the provider's state file");
     assert!(!state.contains("machine"), "everything is removed: {state}");
 }
 
 #[test]
-fn a_provider_that_does_not_keep_to_the_contract_fails() {
-    let folder = folder(ELSEWHERE);
-    let good = std::fs::read_to_string(folder.path().join("bin/castrum-provider-example")).expect("a text");
+fn nonconforming_provider_fails_provider_check() {
+    let dir = new_project(EXTERNAL_PROVIDER_BLUEPRINT);
+    let good = std::fs::read_to_string(dir.path().join("bin/castrum-provider-example")).expect("a text");
     let forgetful = good.replace("\"changed\"", "\"unchanged\"");
     assert_ne!(good, forgetful);
-    program(&folder, "castrum-provider-forgetful", &forgetful);
-    let words = ["provider", "check", "forgetful", "--setting", "state=here.json", "--yes"];
-    let checked = castrum(&folder, &words);
+    write_executable(&dir, "castrum-provider-forgetful", &forgetful);
+    let args = ["provider", "check", "forgetful", "--setting", "state=here.json", "--yes"];
+    let checked = castrum(&dir, &args);
     assert_eq!(code(&checked), Some(1), "{}", out(&checked));
     let failed: Vec<String> = out(&checked)
         .lines()
         .filter_map(|line| line.strip_prefix("failed")?.split_whitespace().next().map(str::to_owned))
         .collect();
-    assert_eq!(failed, ["change-keeps", "power-again"], "{}", out(&checked));
-    assert!(err(&checked).contains("does not keep to the contract"));
+    assert_eq!(failed, ["update-in-place", "ensure-powers-on"], "{}", out(&checked));
+    assert!(err(&checked).contains("does not conform to the provider contract"));
 }
 
 #[test]
-fn nothing_is_made_without_consent_or_with_a_wrong_word() {
-    let folder = folder(ELSEWHERE);
+fn provider_check_creates_nothing_if_unconfirmed_or_given_bad_arguments() {
+    let dir = new_project(EXTERNAL_PROVIDER_BLUEPRINT);
     let state = ["--setting", "state=state.json"];
-    let check = |words: &[&str]| castrum(&folder, &[&["provider", "check"], words].concat());
+    let check = |args: &[&str]| castrum(&dir, &[&["provider", "check"], args].concat());
     let asked = check(&[&["example"], &state[..]].concat());
     assert_eq!(code(&asked), Some(64), "{}", err(&asked));
     assert!(err(&asked).contains("--yes"));
-    for (words, ends) in [
+    for (args, expected_code) in [
         (&["nowhere", "--yes"][..], 1),
         (&["../bin/castrum", "--yes"], 64),
         (&["example", "--yes", "--setting", "state"], 64),
@@ -153,36 +153,36 @@ fn nothing_is_made_without_consent_or_with_a_wrong_word() {
         (&["sim", "--yes", "--blueprint", "cluster.yaml", "--site", "here"], 64),
         (&["sim", "--yes", "--setting", "sede=1"], 10),
     ] {
-        let output = check(words);
-        assert_eq!(code(&output), Some(ends), "{words:?}: {}", err(&output));
+        let output = check(args);
+        assert_eq!(code(&output), Some(expected_code), "{args:?}: {}", err(&output));
     }
-    assert!(!folder.path().join("state.json").exists());
+    assert!(!dir.path().join("state.json").exists());
 }
 
 #[test]
-fn who_stops_a_check_finds_everything_removed() {
+fn interrupted_provider_check_deletes_its_resources() {
     for signal in [Signal::INT, Signal::TERM] {
         stopped_by(signal);
     }
 }
 
 fn stopped_by(signal: Signal) {
-    let folder = folder(ELSEWHERE);
-    let bin = folder.path().join("bin");
+    let dir = new_project(EXTERNAL_PROVIDER_BLUEPRINT);
+    let bin = dir.path().join("bin");
     let child = Command::new(env!("CARGO_BIN_EXE_castrum"))
         .args(["provider", "check", "example", "--yes"])
         .args(["--setting", "state=state.json", "--setting", "seconds=0.5"])
-        .current_dir(folder.path())
+        .current_dir(dir.path())
         .env("PATH", format!("{}:/usr/local/bin:/usr/bin:/bin", bin.display()))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .expect("castrum runs");
-    let state = || std::fs::read_to_string(folder.path().join("state.json")).unwrap_or_default();
+    let state = || std::fs::read_to_string(dir.path().join("state.json")).unwrap_or_default();
     let began = Instant::now();
     while !state().contains("check/machine") {
-        assert!(began.elapsed() < Duration::from_secs(30), "no machine is made");
+        assert!(began.elapsed() < Duration::from_secs(30), "no machine was created");
         std::thread::sleep(Duration::from_millis(5));
     }
     let pid = rustix::process::Pid::from_child(&child);
@@ -193,39 +193,51 @@ fn stopped_by(signal: Signal) {
 }
 
 #[test]
-fn a_blueprint_names_an_executable_and_its_settings_arrive() {
-    let folder = folder(ELSEWHERE);
-    let plan = castrum(&folder, &["plan"]);
+fn external_provider_receives_its_blueprint_settings() {
+    let dir = new_project(EXTERNAL_PROVIDER_BLUEPRINT);
+    let plan = castrum(&dir, &["plan"]);
     assert_eq!(code(&plan), Some(0), "{}", err(&plan));
     assert!(out(&plan).contains("machine masters-1 in here"), "{}", out(&plan));
-    assert_eq!(code(&castrum(&folder, &["graph"])), Some(0));
-    let words = ["provider", "check", "example", "--blueprint", "cluster.yaml", "--site", "here", "--yes"];
-    let without = ELSEWHERE.replace("    settings: { state: state.json }\n", "");
-    std::fs::write(folder.path().join("cluster.yaml"), without).expect("written");
-    let checked = castrum(&folder, &words);
+    assert_eq!(code(&castrum(&dir, &["graph"])), Some(0));
+    let args = ["provider", "check", "example", "--blueprint", "cluster.yaml", "--site", "here", "--yes"];
+    let without = EXTERNAL_PROVIDER_BLUEPRINT.replace("    settings: { state: state.json }\n", "");
+    std::fs::write(dir.path().join("cluster.yaml"), without).expect("written");
+    let checked = castrum(&dir, &args);
     assert_eq!(code(&checked), Some(1), "{}", out(&checked));
     assert!(out(&checked).contains("no state file"), "{}", out(&checked));
 }
 
 #[test]
-fn a_missing_executable_is_shown_at_its_place_with_where_it_was_looked_for() {
-    let folder = folder(&ELSEWHERE.replace("provider: example", "provider: nowhere"));
+fn missing_provider_error_shows_the_position_and_search_path() {
+    let dir = new_project(&EXTERNAL_PROVIDER_BLUEPRINT.replace("provider: example", "provider: nowhere"));
     for command in ["plan", "apply", "graph"] {
-        let output = castrum(&folder, &[command]);
+        let output = castrum(&dir, &[command]);
         assert_eq!(code(&output), Some(10), "{command}: {}", err(&output));
-        let said = err(&output);
-        assert!(said.contains("cluster.yaml:5:15") && said.contains("provider: nowhere"), "{said}");
-        let bin = folder.path().join("bin").display().to_string();
+        let message = err(&output);
+        assert!(message.contains("cluster.yaml:5:15") && message.contains("provider: nowhere"), "{message}");
+        let bin = dir.path().join("bin").display().to_string();
         assert!(
-            said.contains("`castrum-provider-nowhere` was not found in") && said.contains(&bin),
-            "{said}"
+            message.contains("`castrum-provider-nowhere` was not found in") && message.contains(&bin),
+            "{message}"
         );
-        assert!(!said.contains("`bin`"), "a folder that is not named from the root is anybody's: {said}");
+        assert!(
+            !message.contains("`bin`"),
+            "relative `PATH` entries are untrusted and should be ignored: {message}"
+        );
     }
-    assert_eq!(code(&castrum(&folder, &["validate"])), Some(0), "another machine may have it");
-    let both =
-        ELSEWHERE.replace("groups:", "  there: { provider: sim }\ngroups:").replace("1 }", "1, site: here }");
-    std::fs::write(folder.path().join("cluster.yaml"), both).expect("written");
-    let mixed = castrum(&folder, &["plan"]);
-    assert!(code(&mixed) == Some(10) && err(&mixed).contains("real time"), "{}", err(&mixed));
+    assert_eq!(
+        code(&castrum(&dir, &["validate"])),
+        Some(0),
+        "`validate` should not need the provider executable"
+    );
+    let both = EXTERNAL_PROVIDER_BLUEPRINT
+        .replace("groups:", "  there: { provider: sim }\ngroups:")
+        .replace("1 }", "1, site: here }");
+    std::fs::write(dir.path().join("cluster.yaml"), both).expect("written");
+    let mixed = castrum(&dir, &["plan"]);
+    assert!(
+        code(&mixed) == Some(10) && err(&mixed).contains("cannot run in simulated time"),
+        "{}",
+        err(&mixed)
+    );
 }

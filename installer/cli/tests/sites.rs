@@ -1,4 +1,5 @@
-//! Sites that come, go and get other names, run as the real program on simulated nodes: what was made somewhere is never out of sight.
+//! Tests adding, removing and renaming sites with the real binary on simulated nodes. Castrum must never lose
+//! track of resources in a site.
 
 mod program;
 
@@ -6,7 +7,7 @@ use serde_json::Value;
 
 use program::castrum;
 
-const THREE: &str = "\
+const THREE_MASTERS: &str = "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim } }
@@ -17,7 +18,7 @@ stack: { name: swarm }
 ";
 
 /// Masters in one site, and agents in another.
-const APART: &str = "\
+const TWO_SITES: &str = "\
 apiVersion: castrum/v1
 name: small
 sites: { here: { provider: sim }, there: { provider: sim } }
@@ -27,26 +28,27 @@ groups:
 stack: { name: swarm }
 ";
 
-struct Place(tempfile::TempDir);
+struct TestDir(tempfile::TempDir);
 
-impl Place {
+impl TestDir {
     fn applied(blueprint: &str) -> Self {
-        let place = Self(tempfile::tempdir().expect("a folder"));
-        place.declare(blueprint);
-        place.run(&["apply", "--yes"], 0);
-        place
+        let cluster = Self(tempfile::tempdir().expect("a directory"));
+        cluster.write_blueprint(blueprint);
+        cluster.run(&["apply", "--yes"], 0);
+        cluster
     }
 
-    fn declare(&self, blueprint: &str) {
+    fn write_blueprint(&self, blueprint: &str) {
         std::fs::write(self.0.path().join("cluster.yaml"), blueprint).expect("written");
     }
 
-    /// Everything that it said, as one line.
-    fn run(&self, words: &[&str], wanted: i32) -> String {
-        let ran = castrum(self.0.path(), words);
-        let told = [ran.stdout, ran.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-        assert_eq!(ran.status.code(), Some(wanted), "{words:?}: {told}");
-        told.split_whitespace().collect::<Vec<_>>().join(" ")
+    /// Runs `castrum`, asserts its exit code, and returns stdout and stderr joined into one line.
+    fn run(&self, args: &[&str], expected_code: i32) -> String {
+        let ran = castrum(self.0.path(), args);
+        let output =
+            [ran.stdout, ran.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+        assert_eq!(ran.status.code(), Some(expected_code), "{args:?}: {output}");
+        output.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
     fn lock(&self) -> Value {
@@ -54,14 +56,14 @@ impl Place {
         serde_json::from_slice(&text).expect("JSON")
     }
 
-    /// The sites that are looked at.
-    fn sites(&self) -> Vec<String> {
+    /// The sites that the lock file pins.
+    fn pinned_sites(&self) -> Vec<String> {
         let lock = self.lock();
         lock["pins"]["sites"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect()
     }
 
-    /// The sites that something of the cluster is in, by the simulated world itself.
-    fn used(&self) -> Vec<&str> {
+    /// The sites that contain resources of the cluster, according to the simulator's state file.
+    fn sites_with_resources(&self) -> Vec<&str> {
         let world = std::fs::read_to_string(self.0.path().join(".castrum/world.json")).unwrap_or_default();
         let is_used = |site: &&str| world.contains(&format!("\"{site}/"));
         ["here", "there"].into_iter().filter(is_used).collect()
@@ -69,119 +71,142 @@ impl Place {
 }
 
 #[test]
-fn nodes_move_to_another_site_in_the_edit_that_declares_the_former_no_more() {
-    let place = Place::applied(THREE);
-    assert_eq!((place.sites(), place.used()), (vec!["here".to_owned()], vec!["here"]));
-    place.declare(
-        &THREE.replace("here: { provider: sim }", "there: { provider: sim, settings: { seed: 7 } }"),
+fn one_edit_moves_nodes_to_a_new_site_and_removes_the_old_one() {
+    let cluster = TestDir::applied(THREE_MASTERS);
+    assert_eq!(
+        (cluster.pinned_sites(), cluster.sites_with_resources()),
+        (vec!["here".to_owned()], vec!["here"])
     );
-    let told = place.run(&["plan"], 0);
-    assert!(told.contains("remove here/machine/masters-1"), "{told}");
-    assert_eq!(place.used(), ["here"]);
-    place.run(&["apply", "--yes"], 0);
-    assert_eq!((place.sites(), place.used()), (vec!["there".to_owned()], vec!["there"]));
-    place.run(&["plan", "--detailed-exitcode"], 0);
+    cluster.write_blueprint(
+        &THREE_MASTERS.replace("here: { provider: sim }", "there: { provider: sim, settings: { seed: 7 } }"),
+    );
+    let output = cluster.run(&["plan"], 0);
+    assert!(output.contains("remove here/machine/masters-1"), "{output}");
+    assert_eq!(cluster.sites_with_resources(), ["here"]);
+    cluster.run(&["apply", "--yes"], 0);
+    assert_eq!(
+        (cluster.pinned_sites(), cluster.sites_with_resources()),
+        (vec!["there".to_owned()], vec!["there"])
+    );
+    cluster.run(&["plan", "--detailed-exitcode"], 0);
 }
 
 #[test]
-fn a_cluster_whose_only_site_got_another_name_is_neither_made_anew_nor_taken_for_destroyed() {
-    let place = Place::applied(THREE);
-    place.declare(&THREE.replace("here:", "there:"));
-    for words in [&["plan"][..], &["apply", "--yes"]] {
-        let told = place.run(words, 24);
-        assert!(told.contains("call it `here` again") && !told.contains("are gone"), "{words:?}: {told}");
+fn renaming_the_only_site_is_refused_but_destroy_still_works() {
+    let cluster = TestDir::applied(THREE_MASTERS);
+    cluster.write_blueprint(&THREE_MASTERS.replace("here:", "there:"));
+    for args in [&["plan"][..], &["apply", "--yes"]] {
+        let output = cluster.run(args, 24);
+        assert!(
+            output.contains("rename the site back to `here`") && !output.contains("are lost"),
+            "{args:?}: {output}"
+        );
     }
-    place.run(&["status"], 0);
-    assert_eq!(place.used(), ["here"]);
-    place.run(&["destroy", "--yes"], 0);
-    assert_eq!((place.sites(), place.used()), (Vec::new(), Vec::new()));
+    cluster.run(&["status"], 0);
+    assert_eq!(cluster.sites_with_resources(), ["here"]);
+    cluster.run(&["destroy", "--yes"], 0);
+    assert_eq!((cluster.pinned_sites(), cluster.sites_with_resources()), (Vec::new(), Vec::new()));
 }
 
 #[test]
-fn a_lock_file_that_tells_of_a_site_and_not_how_it_is_reached_is_no_reason_to_forget_it() {
-    let place = Place::applied(THREE);
-    place.declare(&THREE.replace("here:", "there:"));
-    let mut lock = place.lock();
+fn removed_site_without_pinned_settings_blocks_destroy() {
+    let cluster = TestDir::applied(THREE_MASTERS);
+    cluster.write_blueprint(&THREE_MASTERS.replace("here:", "there:"));
+    let mut lock = cluster.lock();
     lock["pins"].as_object_mut().expect("an object").remove("sites").expect("pins");
-    std::fs::write(place.0.path().join("castrum.lock"), lock.to_string()).expect("written");
-    let told = place.run(&["destroy", "--yes"], 24);
-    assert!(told.contains("declare it again"), "{told}");
-    place.run(&["forget", "here", "--yes"], 0);
-    std::fs::write(place.0.path().join("castrum.lock"), lock.to_string()).expect("written");
-    place.declare(THREE);
-    place.run(&["plan", "--detailed-exitcode"], 0);
-    place.run(&["destroy", "--yes"], 0);
-    assert_eq!(place.used(), Vec::<&str>::new());
+    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    let output = cluster.run(&["destroy", "--yes"], 24);
+    assert!(output.contains("declare the site again"), "{output}");
+    cluster.run(&["forget", "here", "--yes"], 0);
+    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    cluster.write_blueprint(THREE_MASTERS);
+    cluster.run(&["plan", "--detailed-exitcode"], 0);
+    cluster.run(&["destroy", "--yes"], 0);
+    assert_eq!(cluster.sites_with_resources(), Vec::<&str>::new());
 }
 
 #[test]
-fn a_site_is_left_in_the_edit_that_declares_it_no_more() {
-    let place = Place::applied(APART);
-    assert_eq!(place.used(), ["here", "there"]);
-    let together = APART.replace(", there: { provider: sim }", "").replace("site: there", "site: here");
-    place.declare(&together);
-    let told = place.run(&["apply", "--yes"], 0);
-    assert!(told.contains("drain agents-1"), "{told}");
-    assert_eq!((place.sites(), place.used()), (vec!["here".to_owned()], vec!["here"]));
+fn removing_a_site_drains_and_deletes_its_machines() {
+    let cluster = TestDir::applied(TWO_SITES);
+    assert_eq!(cluster.sites_with_resources(), ["here", "there"]);
+    let together = TWO_SITES.replace(", there: { provider: sim }", "").replace("site: there", "site: here");
+    cluster.write_blueprint(&together);
+    let output = cluster.run(&["apply", "--yes"], 0);
+    assert!(output.contains("drain and decommission agents-1"), "{output}");
+    assert_eq!(
+        (cluster.pinned_sites(), cluster.sites_with_resources()),
+        (vec!["here".to_owned()], vec!["here"])
+    );
 }
 
 #[test]
-fn a_former_site_that_cannot_be_seen_or_had_is_told_until_somebody_forgets_it() {
-    let place = Place::applied(APART);
-    let alone = APART.replace(", there: { provider: sim }", "");
-    place.declare(&alone.replace("  agents: { role: agent, count: 2, site: there }\n", ""));
+fn unreachable_removed_site_is_reported_until_castrum_forget() {
+    let cluster = TestDir::applied(TWO_SITES);
+    let alone = TWO_SITES.replace(", there: { provider: sim }", "");
+    cluster.write_blueprint(&alone.replace("  agents: { role: agent, count: 2, site: there }\n", ""));
     let pin = |site: Value| {
-        let mut lock = place.lock();
+        let mut lock = cluster.lock();
         lock["pins"]["sites"]["there"] = site;
-        std::fs::write(place.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+        std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
     };
-    pin(serde_json::json!({ "provider": "sim", "settings": { "faults": { "blind": 1 } } }));
-    for words in [["apply", "--yes"], ["destroy", "--yes"]] {
-        let told = place.run(&words, 30);
-        assert!(told.contains("site there") && told.contains("could not be looked at"), "{words:?}: {told}");
-        assert_eq!((place.sites().len(), place.used().contains(&"there")), (2, true), "{words:?}");
+    pin(serde_json::json!({ "provider": "sim", "settings": { "faults": { "unobserved": 1 } } }));
+    for args in [["apply", "--yes"], ["destroy", "--yes"]] {
+        let output = cluster.run(&args, 30);
+        assert!(
+            output.contains("site there") && output.contains("could not be observed"),
+            "{args:?}: {output}"
+        );
+        assert_eq!(
+            (cluster.pinned_sites().len(), cluster.sites_with_resources().contains(&"there")),
+            (2, true),
+            "{args:?}"
+        );
     }
-    pin(serde_json::json!({ "provider": "sim", "settings": { "unheard": "of" } }));
-    for words in [&["status"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
-        let told = place.run(words, 10);
-        assert!(told.contains("`castrum forget there`"), "{words:?}: {told}");
+    pin(serde_json::json!({ "provider": "sim", "settings": { "unknown": "value" } }));
+    for args in [&["status"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
+        let output = cluster.run(args, 10);
+        assert!(output.contains("`castrum forget there`"), "{args:?}: {output}");
     }
-    place.run(&["forget", "here", "--yes"], 64);
-    place.run(&["forget", "there"], 64);
-    place.run(&["forget", "there", "--yes"], 0);
-    place.run(&["destroy", "--yes"], 0);
-    assert_eq!(place.used(), ["there"], "that was somebody's word");
+    cluster.run(&["forget", "here", "--yes"], 64);
+    cluster.run(&["forget", "there"], 64);
+    cluster.run(&["forget", "there", "--yes"], 0);
+    cluster.run(&["destroy", "--yes"], 0);
+    assert_eq!(
+        cluster.sites_with_resources(),
+        ["there"],
+        "`forget` should leave the site's resources in place"
+    );
 }
 
 #[test]
-fn another_place_under_the_name_of_a_site_is_refused() {
-    let worlds = tempfile::tempdir().expect("a folder");
+fn changing_the_provider_or_location_of_a_site_is_refused() {
+    let worlds = tempfile::tempdir().expect("a directory");
     let at = |world: &str| {
         let state = worlds.path().join(world).display().to_string();
-        THREE.replace("provider: sim", &format!("provider: sim, settings: {{ state: {state} }}"))
+        THREE_MASTERS.replace("provider: sim", &format!("provider: sim, settings: {{ state: {state} }}"))
     };
-    let place = Place::applied(&at("one"));
-    for other in [at("two"), THREE.replace("provider: sim", "provider: local")] {
-        place.declare(&other);
-        for words in [&["plan"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
-            let told = place.run(words, 24);
-            assert!(told.contains("a site of another name"), "{words:?}: {told}");
+    let cluster = TestDir::applied(&at("one"));
+    for other in [at("two"), THREE_MASTERS.replace("provider: sim", "provider: local")] {
+        cluster.write_blueprint(&other);
+        for args in [&["plan"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
+            let output = cluster.run(args, 24);
+            assert!(output.contains("a site with another name"), "{args:?}: {output}");
         }
     }
-    place.declare(&at("one").replace("state:", "seed: 7, state:"));
-    place.run(&["apply", "--yes"], 0);
+    cluster.write_blueprint(&at("one").replace("state:", "seed: 7, state:"));
+    cluster.run(&["apply", "--yes"], 0);
     assert_eq!(
-        place.lock()["pins"]["sites"]["here"]["settings"]["seed"],
+        cluster.lock()["pins"]["sites"]["here"]["settings"]["seed"],
         7,
-        "other settings of the place are a change"
+        "other site settings should be changeable"
     );
-    place.run(&["destroy", "--yes"], 0);
+    cluster.run(&["destroy", "--yes"], 0);
     assert!(!worlds.path().join("one").exists());
 }
 
 #[test]
-fn a_site_of_other_machines_that_were_lent_is_not_the_former_one_under_another_name() {
-    let place = Place(tempfile::tempdir().expect("a folder"));
+fn ssh_site_with_different_hosts_is_not_treated_as_a_rename() {
+    let cluster = TestDir(tempfile::tempdir().expect("a directory"));
     let lock = serde_json::json!({
         "format_version": 2,
         "pins": {
@@ -189,25 +214,26 @@ fn a_site_of_other_machines_that_were_lent_is_not_the_former_one_under_another_n
             "sites": { "rack1": { "provider": "ssh", "hosts": { "masters-1": { "address": "127.0.0.1", "port": 1 } } } }
         }
     });
-    std::fs::write(place.0.path().join("castrum.lock"), lock.to_string()).expect("written");
+    std::fs::write(cluster.0.path().join("castrum.lock"), lock.to_string()).expect("written");
     let listed = |port: u16| {
         let machines = format!("machines: [{{ address: 127.0.0.1, port: {port} }}]");
         "apiVersion: castrum/v1\nname: small\nsites: { rack2: { provider: ssh } }\nstack: { name: swarm }\n"
             .to_owned()
             + &format!("groups: {{ masters: {{ role: master, {machines} }} }}\n")
     };
-    place.declare(&listed(1));
-    assert!(place.run(&["plan"], 24).contains("call it `rack1` again"));
-    place.declare(&listed(2));
-    place.run(&["plan"], 0);
+    cluster.write_blueprint(&listed(1));
+    assert!(cluster.run(&["plan"], 24).contains("rename the site back to `rack1`"));
+    cluster.write_blueprint(&listed(2));
+    cluster.run(&["plan"], 0);
 }
 
-impl Place {
+impl TestDir {
     /// The lock file and the simulated resources, which a refused command must not change.
     fn snapshot(&self) -> (Value, Value) {
-        let world = std::fs::read(self.0.path().join(".castrum/world.json")).expect("a world");
+        let world =
+            std::fs::read(self.0.path().join(".castrum/world.json")).expect("the simulator's state file");
         let mut world: Value = serde_json::from_slice(&world).expect("JSON");
-        (self.lock(), world["place"].take())
+        (self.lock(), world["resources"].take())
     }
 
     /// Asserts that each command exits with `code`, prints `message` and changes nothing.
@@ -222,7 +248,7 @@ impl Place {
 }
 
 fn with_settings(settings: &str) -> String {
-    THREE.replace("provider: sim", &format!("provider: sim, settings: {{ {settings} }}"))
+    THREE_MASTERS.replace("provider: sim", &format!("provider: sim, settings: {{ {settings} }}"))
 }
 
 /// Commands that observe the sites.
@@ -244,9 +270,9 @@ const OBSERVING: [&str; 13] = [
 
 #[test]
 fn every_command_refuses_the_lock_file_of_another_cluster() {
-    let place = Place::applied(THREE);
-    place.run(&["plan", "--out", "saved.plan"], 0);
-    place.declare(&THREE.replace("name: small", "name: staging"));
+    let cluster = TestDir::applied(THREE_MASTERS);
+    cluster.run(&["plan", "--out", "saved.plan"], 0);
+    cluster.write_blueprint(&THREE_MASTERS.replace("name: small", "name: staging"));
     let others = [
         "apply saved.plan --yes",
         "validate",
@@ -257,41 +283,41 @@ fn every_command_refuses_the_lock_file_of_another_cluster() {
         "rollback --yes",
         "unlock 1",
     ];
-    place.refuses(&[&OBSERVING[..], &others].concat(), 24, "belongs to the cluster `small`");
+    cluster.refuses(&[&OBSERVING[..], &others].concat(), 24, "belongs to the cluster `small`");
 }
 
 #[test]
 fn destroy_lists_the_resources_before_it_asks() {
-    let place = Place::applied(&with_settings("account: prod"));
+    let cluster = TestDir::applied(&with_settings("account: prod"));
     for line in ["to delete (6)", "here/network/nodes", "here/machine/agents-2", "Site `here`: prod"] {
-        place.refuses(&["destroy"], 64, line);
+        cluster.refuses(&["destroy"], 64, line);
     }
 }
 
 #[test]
 fn a_site_with_another_identity_is_refused() {
-    let place = Place::applied(&with_settings("account: prod"));
-    assert_eq!(place.lock()["pins"]["sites"]["here"]["identity"], "prod");
-    place.run(&["forget", "here", "--yes"], 64);
-    place.declare(&with_settings("account: staging"));
-    place.refuses(&OBSERVING, 24, "pins `prod`, but the provider reports `staging`");
-    place.declare(THREE);
-    place.refuses(&["destroy --yes"], 24, "pins `prod`");
+    let cluster = TestDir::applied(&with_settings("account: prod"));
+    assert_eq!(cluster.lock()["pins"]["sites"]["here"]["identity"], "prod");
+    cluster.run(&["forget", "here", "--yes"], 64);
+    cluster.write_blueprint(&with_settings("account: staging"));
+    cluster.refuses(&OBSERVING, 24, "pins `prod`, but the provider reports `staging`");
+    cluster.write_blueprint(THREE_MASTERS);
+    cluster.refuses(&["destroy --yes"], 24, "pins `prod`");
     // The same blueprint as applied, as when only the credentials have changed.
-    place.declare(&with_settings("account: prod"));
-    let lock = place.lock().to_string().replace("\"identity\":\"prod\"", "\"identity\":\"closed\"");
-    std::fs::write(place.0.path().join("castrum.lock"), lock).expect("written");
-    place.refuses(&["destroy --yes"], 24, "pins `closed`");
+    cluster.write_blueprint(&with_settings("account: prod"));
+    let lock = cluster.lock().to_string().replace("\"identity\":\"prod\"", "\"identity\":\"closed\"");
+    std::fs::write(cluster.0.path().join("castrum.lock"), lock).expect("written");
+    cluster.refuses(&["destroy --yes"], 24, "pins `closed`");
     // Otherwise wrong credentials could make Castrum lose track of a running cluster.
-    place.refuses(&["forget here --yes"], 64, "cannot forget `here`");
+    cluster.refuses(&["forget here --yes"], 64, "cannot forget `here`");
 }
 
 #[test]
 fn no_machine_is_removed_if_its_replacement_cannot_be_created() {
-    let place = Place::applied(&with_settings("newestImage: one"));
+    let cluster = TestDir::applied(&with_settings("newestImage: one"));
     let missing = "newestImage: one, faults: { missingImages: [one] }";
-    place.declare(&with_settings(missing));
-    place.refuses(
+    cluster.write_blueprint(&with_settings(missing));
+    cluster.refuses(
         &["node replace agents-1 --yes", "node replace masters-1 --yes"],
         11,
         "`one` does not exist",
@@ -300,14 +326,14 @@ fn no_machine_is_removed_if_its_replacement_cannot_be_created() {
         with_settings(&format!("{missing}, instanceType: large")),
         with_settings(missing).replace("agents:", "workers:"),
     ] {
-        place.declare(&blueprint);
-        place.refuses(&["apply --yes"], 11, "`one` does not exist");
+        cluster.write_blueprint(&blueprint);
+        cluster.refuses(&["apply --yes"], 11, "`one` does not exist");
     }
-    place.declare(&with_settings("newestImage: two, faults: { missingImages: [two] }"));
-    place.refuses(&["upgrade --images --yes"], 11, "`two` does not exist");
-    place.declare(&with_settings("newestImage: two, faults: { missingImages: [one] }"));
-    place.run(&["upgrade", "--images", "--yes"], 0);
-    place.refuses(&["rollback --images --yes"], 11, "`one` does not exist");
+    cluster.write_blueprint(&with_settings("newestImage: two, faults: { missingImages: [two] }"));
+    cluster.refuses(&["upgrade --images --yes"], 11, "`two` does not exist");
+    cluster.write_blueprint(&with_settings("newestImage: two, faults: { missingImages: [one] }"));
+    cluster.run(&["upgrade", "--images", "--yes"], 0);
+    cluster.refuses(&["rollback --images --yes"], 11, "`one` does not exist");
 }
 
 #[test]
@@ -317,28 +343,28 @@ fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
             "cloud: true, fixed: [zone], zones: [{zone}], faults: {{ denied: [public-b] }}"
         ))
     };
-    let place = Place::applied(&in_zone("a"));
-    let members = place.lock()["state"]["members"].take();
-    place.declare(&in_zone("b"));
-    let output = castrum(place.0.path(), &["apply", "--yes", "-o", "json"]);
+    let cluster = TestDir::applied(&in_zone("a"));
+    let members = cluster.lock()["state"]["members"].take();
+    cluster.write_blueprint(&in_zone("b"));
+    let output = castrum(cluster.0.path(), &["apply", "--yes", "-o", "json"]);
     let events = String::from_utf8_lossy(&output.stdout);
     assert!(!output.status.success() && events.contains("not allowed to"), "{events}");
     let started = events.lines().filter(|event| event.contains("step-started")).collect::<String>();
     assert!(started.contains("ensure here/subnet/public-b"), "{started}");
     assert!(!started.contains("remove here/machine") && !started.contains("cordon"), "{started}");
-    assert_eq!(place.lock()["state"]["members"], members);
+    assert_eq!(cluster.lock()["state"]["members"], members);
 }
 
 #[test]
 fn a_changed_machine_setting_replaces_the_machines() {
-    let place = Place::applied(THREE);
-    place.declare(&with_settings("instanceType: large"));
-    let plan = place.run(&["plan", "--detailed-exitcode"], 2);
+    let cluster = TestDir::applied(THREE_MASTERS);
+    cluster.write_blueprint(&with_settings("instanceType: large"));
+    let plan = cluster.run(&["plan", "--detailed-exitcode"], 2);
     for text in ["instanceType", "- machine in here: agents-1", "- machine in here: masters-1"] {
         assert!(plan.contains(text), "{text}: {plan}");
     }
-    place.run(&["apply", "--yes"], 0);
-    place.run(&["plan", "--detailed-exitcode"], 0);
+    cluster.run(&["apply", "--yes"], 0);
+    cluster.run(&["plan", "--detailed-exitcode"], 0);
 }
 
 /// A blueprint with these site settings and these extra fields for the group `agents`.
@@ -349,23 +375,23 @@ fn with_agents(settings: &str, fields: &str) -> String {
 #[test]
 fn a_size_that_the_instance_type_overrides_replaces_no_machine() {
     let settings = "instanceType: large, fixed: [cpus, memory]";
-    let place = Place::applied(&with_agents(settings, "size: { cpus: 2, memory: 4GiB }"));
-    place.declare(&with_agents(settings, "size: { cpus: 8, memory: 16GiB }"));
-    let plan = place.run(&["plan"], 0);
+    let cluster = TestDir::applied(&with_agents(settings, "size: { cpus: 2, memory: 4GiB }"));
+    cluster.write_blueprint(&with_agents(settings, "size: { cpus: 8, memory: 16GiB }"));
+    let plan = cluster.run(&["plan"], 0);
     assert!(plan.contains("cpus of its machines, 2 -> 8 (live)") && !plan.contains("- machine"), "{plan}");
-    let events = place.run(&["apply", "--yes", "-o", "json"], 0);
+    let events = cluster.run(&["apply", "--yes", "-o", "json"], 0);
     assert!(!events.contains("remove here/machine"), "{events}");
-    place.run(&["plan", "--detailed-exitcode"], 0);
+    cluster.run(&["plan", "--detailed-exitcode"], 0);
 }
 
 const CLOUD: &str = "cloud: true, zones: [a]";
 
 #[test]
 fn a_root_volume_grows_in_place_and_shrinks_by_replacing_the_machine() {
-    let place = Place::applied(&with_agents(CLOUD, "size: { disk: 30GiB }"));
+    let cluster = TestDir::applied(&with_agents(CLOUD, "size: { disk: 30GiB }"));
     for (size, is_replaced) in [(40, false), (20, true)] {
-        place.declare(&with_agents(CLOUD, &format!("size: {{ disk: {size}GiB }}")));
-        let plan = place.run(&["plan", "--detailed-exitcode"], 2);
+        cluster.write_blueprint(&with_agents(CLOUD, &format!("size: {{ disk: {size}GiB }}")));
+        let plan = cluster.run(&["plan", "--detailed-exitcode"], 2);
         assert_eq!(plan.contains("- machine in here: agents-1"), is_replaced, "{plan}");
     }
 }
@@ -373,22 +399,22 @@ fn a_root_volume_grows_in_place_and_shrinks_by_replacing_the_machine() {
 #[test]
 fn a_data_volume_grows_in_place_and_shrinking_it_is_refused() {
     let blueprint = |size: u32| with_agents(CLOUD, &format!("disks: [{{ size: {size}GiB, mount: /data }}]"));
-    let place = Place::applied(&blueprint(10));
-    place.declare(&blueprint(20));
-    assert!(!place.run(&["plan", "--detailed-exitcode"], 2).contains("- machine"));
-    place.run(&["apply", "--yes"], 0);
-    place.declare(&blueprint(10));
-    place.refuses(&["plan", "apply --yes"], 24, "has 20 GiB and cannot shrink to 10 GiB");
+    let cluster = TestDir::applied(&blueprint(10));
+    cluster.write_blueprint(&blueprint(20));
+    assert!(!cluster.run(&["plan", "--detailed-exitcode"], 2).contains("- machine"));
+    cluster.run(&["apply", "--yes"], 0);
+    cluster.write_blueprint(&blueprint(10));
+    cluster.refuses(&["plan", "apply --yes"], 24, "has 20 GiB and cannot shrink to 10 GiB");
 }
 
 #[test]
 fn settings_that_a_plan_cannot_apply_are_refused() {
-    let place = Place::applied(&with_settings("newestImage: one"));
+    let cluster = TestDir::applied(&with_settings("newestImage: one"));
     let commands = ["plan", "apply --yes", "keys rotate --yes"];
-    place.declare(&with_settings("newestImage: one, cidr: 10.9.0.0/16"));
-    place.refuses(&commands, 24, "`sites.here.settings.cidr` has changed");
-    place.declare(&with_settings("newestImage: one, image: false"));
-    place.refuses(&commands, 24, "`castrum upgrade --images`");
-    place.run(&["upgrade", "--images", "--yes"], 0);
-    place.run(&["plan", "--detailed-exitcode"], 0);
+    cluster.write_blueprint(&with_settings("newestImage: one, cidr: 10.9.0.0/16"));
+    cluster.refuses(&commands, 24, "`sites.here.settings.cidr` has changed");
+    cluster.write_blueprint(&with_settings("newestImage: one, image: false"));
+    cluster.refuses(&commands, 24, "`castrum upgrade --images`");
+    cluster.run(&["upgrade", "--images", "--yes"], 0);
+    cluster.run(&["plan", "--detailed-exitcode"], 0);
 }

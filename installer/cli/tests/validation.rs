@@ -20,19 +20,19 @@ fn blueprint(site: &str, agents: &str, settings: &str) -> String {
     )
 }
 
-fn write(folder: &Path, blueprint: &str) {
-    std::fs::write(folder.join("cluster.yaml"), blueprint).expect("written");
+fn write(project_dir: &Path, blueprint: &str) {
+    std::fs::write(project_dir.join("cluster.yaml"), blueprint).expect("written");
 }
 
 fn project(blueprint: &str) -> TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
-    write(folder.path(), blueprint);
-    folder
+    let project_dir = tempfile::tempdir().expect("a directory");
+    write(project_dir.path(), blueprint);
+    project_dir
 }
 
 /// Asserts the exit code, and that standard error has every part.
 #[track_caller]
-fn assert_ends(output: &Output, code: i32, parts: &[&str]) {
+fn assert_exit(output: &Output, code: i32, parts: &[&str]) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{parts:?}\n{stderr}");
     for part in parts {
@@ -42,19 +42,23 @@ fn assert_ends(output: &Output, code: i32, parts: &[&str]) {
 
 #[track_caller]
 fn assert_rejected(blueprint: &str, line: usize, part: &str) {
-    let folder = project(blueprint);
+    let project_dir = project(blueprint);
     for command in [&["validate"][..], &["apply", "--yes"]] {
         let position = format!("cluster.yaml:{line}:");
-        assert_ends(&castrum(folder.path(), command), 10, &[&position, part]);
+        assert_exit(&castrum(project_dir.path(), command), 10, &[&position, part]);
     }
-    assert!(!folder.path().join("castrum.lock").exists());
+    assert!(!project_dir.path().join("castrum.lock").exists());
 }
 
-const TWO: &str = ", machines: [{ address: two }]";
+const SECOND_HOST: &str = ", machines: [{ address: two }]";
 
 #[test]
 fn invalid_site_settings_are_rejected() {
-    assert_rejected(&blueprint("ssh, settings: { bastion: jump }", TWO, ""), 3, "no setting `bastion`");
+    assert_rejected(
+        &blueprint("ssh, settings: { bastion: jump }", SECOND_HOST, ""),
+        3,
+        "no setting `bastion`",
+    );
     for (site, part) in [
         ("local, settings: { cdir: 10.1.0.0/16 }", "did you mean `cidr`?"),
         ("local, settings: { gateways: single }", "no setting `gateways`"),
@@ -75,9 +79,9 @@ fn a_size_that_the_instance_type_overrides_gets_a_warning() {
     for (instance_type, warns) in [("large", true), ("{ agent: large }", true), ("{ master: large }", false)]
     {
         let site = format!("absent, settings: {{ instanceType: {instance_type} }}");
-        let folder = project(&blueprint(&site, ", size: { cpus: 8 }", ""));
-        let output = castrum(folder.path(), &["validate"]);
-        assert_ends(&output, 0, &[]);
+        let project_dir = project(&blueprint(&site, ", size: { cpus: 8 }", ""));
+        let output = castrum(project_dir.path(), &["validate"]);
+        assert_exit(&output, 0, &[]);
         assert_eq!(String::from_utf8_lossy(&output.stderr).contains("`size.cpus` has no effect"), warns);
     }
 }
@@ -85,12 +89,16 @@ fn a_size_that_the_instance_type_overrides_gets_a_warning() {
 #[test]
 fn fields_that_the_provider_cannot_apply_are_rejected() {
     for field in ["size: { cpus: 4 }", "zones: [a]", "disks: [{ size: 1GiB, mount: /data }]"] {
-        assert_rejected(&blueprint("ssh", &format!("{TWO}, {field}"), ""), 6, "`ssh` does not support");
+        assert_rejected(
+            &blueprint("ssh", &format!("{SECOND_HOST}, {field}"), ""),
+            6,
+            "`ssh` does not support",
+        );
     }
     for field in ["size: { cpus: 4 }", "zones: [a]"] {
         assert_rejected(&blueprint("local", &format!(", {field}"), ""), 6, "`local` does not support");
     }
-    let keys = blueprint("ssh", TWO, "") + "access: { authorizedKeys: [ssh-ed25519 AAAA] }\n";
+    let keys = blueprint("ssh", SECOND_HOST, "") + "access: { authorizedKeys: [ssh-ed25519 AAAA] }\n";
     assert_rejected(&keys, 8, "does not install `authorizedKeys`");
 }
 
@@ -98,9 +106,9 @@ fn fields_that_the_provider_cannot_apply_are_rejected() {
 fn every_invalid_stack_setting_is_reported_at_once() {
     let settings = "docker: { bridge: banana, addressPool: 10.5.0.0/25 }, edge: { servicePort: 70000 }, etcd: { quotaBytes: -1 }, \
                     overlay: { subnet: 7 }, prometheus: { retention: forever, scrapeSeconds: 0 }, swarm: { addressPool: x }, dokcer: {}";
-    let folder = project(&blueprint("sim", "", settings));
-    let output = castrum(folder.path(), &["validate", "-o", "json"]);
-    assert_ends(&output, 10, &[]);
+    let project_dir = project(&blueprint("sim", "", settings));
+    let output = castrum(project_dir.path(), &["validate", "-o", "json"]);
+    assert_exit(&output, 10, &[]);
     let result: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let findings = result["findings"].as_array().expect("a list");
     let errors: Vec<_> = findings.iter().filter(|finding| finding["severity"] == "error").collect();
@@ -124,7 +132,7 @@ fn overlaps_name_the_setting_to_change() {
         blueprint("local, settings: { cidr: 10.8.0.0/16 }", "", in_pool),
         blueprint("ssh", listed, "docker: { bridge: 172.26.1.1/24 }"),
     ] {
-        assert_ends(&castrum(project(&fixed).path(), &["validate"]), 0, &[]);
+        assert_exit(&castrum(project(&fixed).path(), &["validate"]), 0, &[]);
     }
 }
 
@@ -132,54 +140,54 @@ fn overlaps_name_the_setting_to_change() {
 fn observed_addresses_in_a_container_range_stop_the_run() {
     // Without `cidr`, simulated machines get addresses from 10.0.0.16 on.
     let overlapping = blueprint("sim", "", "docker: { bridge: 10.0.0.1/24 }");
-    let folder = project(&overlapping);
-    let apply = || castrum(folder.path(), &["apply", "--yes"]);
-    assert_ends(&apply(), 11, &["is in the container range 10.0.0.0/24", "stack.settings.docker.bridge"]);
-    write(folder.path(), &blueprint("sim", "", ""));
-    assert_ends(&apply(), 0, &[]);
-    write(folder.path(), &overlapping);
-    assert_ends(&apply(), 10, &["cluster.yaml:7:", "the address 10.0.0."]);
-    assert_ends(&castrum(folder.path(), &["destroy", "--yes"]), 0, &[]);
+    let project_dir = project(&overlapping);
+    let apply = || castrum(project_dir.path(), &["apply", "--yes"]);
+    assert_exit(&apply(), 11, &["is in the container range 10.0.0.0/24", "stack.settings.docker.bridge"]);
+    write(project_dir.path(), &blueprint("sim", "", ""));
+    assert_exit(&apply(), 0, &[]);
+    write(project_dir.path(), &overlapping);
+    assert_exit(&apply(), 10, &["cluster.yaml:7:", "the address 10.0.0."]);
+    assert_exit(&castrum(project_dir.path(), &["destroy", "--yes"]), 0, &[]);
 
     let elsewhere =
         blueprint("sim, settings: { cidr: 192.168.0.0/24 }", "", "docker: { bridge: 10.0.0.1/24 }");
-    assert_ends(&castrum(project(&elsewhere).path(), &["apply", "--yes"]), 0, &[]);
+    assert_exit(&castrum(project(&elsewhere).path(), &["apply", "--yes"]), 0, &[]);
 }
 
 #[test]
 fn an_executable_validates_its_settings_or_the_user_is_warned() {
-    let folder = project(&blueprint("example, settings: { state: a.json, seconds: soon }", "", ""));
-    let executable = folder.path().join("castrum-provider-example");
+    let project_dir = project(&blueprint("example, settings: { state: a.json, seconds: soon }", "", ""));
+    let executable = project_dir.path().join("castrum-provider-example");
     let install = |script: &str| {
         std::fs::write(&executable, script).expect("written");
         std::fs::set_permissions(&executable, std::fs::Permissions::from_mode(0o755)).expect("executable");
     };
     let run = |command: &str| {
-        let path = format!("{}:/usr/local/bin:/usr/bin:/bin", folder.path().display());
+        let path = format!("{}:/usr/local/bin:/usr/bin:/bin", project_dir.path().display());
         let mut castrum = Command::new(env!("CARGO_BIN_EXE_castrum"));
         castrum
             .arg(command)
-            .current_dir(&folder)
+            .current_dir(&project_dir)
             .env_clear()
             .env("PATH", path)
             .output()
             .expect("castrum runs")
     };
-    assert_ends(&run("validate"), 0, &["warning: ", "`castrum-provider-example` is not installed"]);
+    assert_exit(&run("validate"), 0, &["warning: ", "`castrum-provider-example` is not installed"]);
     let example = include_str!("../../../providers/examples/provider.py");
     install(example);
     for command in ["validate", "plan", "status", "destroy"] {
-        assert_ends(&run(command), 10, &["cluster.yaml:3:73: error: `seconds` must be a number"]);
+        assert_exit(&run(command), 10, &["cluster.yaml:3:73: error: `seconds` must be a number"]);
     }
     install(&example.replace("if \"validate\" in hello", "if False"));
-    assert_ends(&run("validate"), 0, &["does not implement validation"]);
+    assert_exit(&run("validate"), 0, &["does not implement validation"]);
     install("#!/bin/sh\necho no library >&2\nexit 1\n");
-    assert_ends(&run("validate"), 0, &["not fully validated", "no library"]);
+    assert_exit(&run("validate"), 0, &["not fully validated", "no library"]);
 }
 
 #[test]
 fn arguments_that_would_be_ignored_are_rejected() {
-    let folder = project(&blueprint("sim", "", ""));
+    let project_dir = project(&blueprint("sim", "", ""));
     for (line, part) in [
         ("fmt -o json", "--output"),
         ("-o yaml node logs masters-1", "--output"),
@@ -189,8 +197,8 @@ fn arguments_that_would_be_ignored_are_rejected() {
         ("get nodes --group agnets", "no group `agnets`"),
         ("get nodes --site there", "no site `there`"),
     ] {
-        assert_ends(&castrum(folder.path(), &line.split(' ').collect::<Vec<_>>()), 64, &[part]);
+        assert_exit(&castrum(project_dir.path(), &line.split(' ').collect::<Vec<_>>()), 64, &[part]);
     }
     let check = ["provider", "check", "ssh", "--setting", "bastion=jump", "--yes"];
-    assert_ends(&castrum(folder.path(), &check), 10, &["no setting `bastion`"]);
+    assert_exit(&castrum(project_dir.path(), &check), 10, &["no setting `bastion`"]);
 }

@@ -1,67 +1,69 @@
-//! Being asked to stop: the first Ctrl-C starts nothing new, the second leaves at once. A lease that is gone asks as the
-//! first Ctrl-C does, and by its deadline alone: also where nobody has found out yet.
+//! Cancellation. The first Ctrl-C stops new steps from starting, and the second exits immediately. Losing the
+//! lease acts like the first Ctrl-C. The lease counts as lost at its deadline, even if no renewal has failed
+//! yet.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::state::Tenure;
+use crate::state::LeaseGuard;
 
-/// How often somebody asked to stop. Clones ask the same.
+/// A cancellation token. Clones share the same state.
 #[derive(Clone)]
 pub struct Cancel {
-    asked: watch::Receiver<u32>,
-    tenure: Option<Arc<Tenure>>,
+    requests: watch::Receiver<u32>,
+    lease_guard: Option<Arc<LeaseGuard>>,
 }
 
-/// The other end: asks to stop.
+/// The sending side of a [`Cancel`].
 pub struct Canceller(watch::Sender<u32>);
 
 impl Canceller {
-    /// Asks to stop, and once more to leave at once.
+    /// Requests a graceful stop. A second call requests an immediate exit.
     pub fn cancel(&self) {
-        self.0.send_modify(|asked| *asked += 1);
+        self.0.send_modify(|requests| *requests += 1);
     }
 }
 
 impl Cancel {
-    /// A pair of both ends.
+    /// Creates a connected canceller and token.
     pub fn new() -> (Canceller, Self) {
-        let (sender, asked) = watch::channel(0);
-        (Canceller(sender), Self { asked, tenure: None })
+        let (sender, requests) = watch::channel(0);
+        (Canceller(sender), Self { requests, lease_guard: None })
     }
 
-    /// The same, that also asks when a lease is gone.
+    /// Makes the token also fire when the lease is lost.
     #[must_use]
-    pub fn bound_to(self, tenure: Option<Arc<Tenure>>) -> Self {
-        Self { tenure, ..self }
+    pub fn with_lease_guard(self, lease_guard: Option<Arc<LeaseGuard>>) -> Self {
+        Self { lease_guard, ..self }
     }
 
-    /// Whether somebody asked to stop.
+    /// Whether cancellation was requested or the lease was lost.
     pub fn is_set(&self) -> bool {
-        *self.asked.borrow() > 0 || self.tenure.as_ref().is_some_and(|tenure| !tenure.holds())
+        *self.requests.borrow() > 0
+            || self.lease_guard.as_ref().is_some_and(|lease_guard| !lease_guard.is_held())
     }
 
-    /// Waits until somebody asks to stop.
+    /// Waits until cancellation is requested or the lease is lost.
     pub async fn wait(&self) {
-        match &self.tenure {
-            Some(tenure) => tokio::select! {
-                () = self.times(1) => {}
-                () = tenure.wait() => {}
+        match &self.lease_guard {
+            Some(lease_guard) => tokio::select! {
+                () = self.wait_for_requests(1) => {}
+                () = lease_guard.wait() => {}
             },
-            None => self.times(1).await,
+            None => self.wait_for_requests(1).await,
         }
     }
 
-    /// Waits until somebody asks to leave at once.
+    /// Waits until an immediate exit is requested.
     pub async fn wait_for_force(&self) {
-        self.times(2).await;
+        self.wait_for_requests(2).await;
     }
 
-    async fn times(&self, wanted: u32) {
-        let mut asked = self.asked.clone();
-        if asked.wait_for(|asked| *asked >= wanted).await.is_err() {
-            // Nobody is left who could ask.
+    async fn wait_for_requests(&self, count: u32) {
+        let mut requests = self.requests.clone();
+        if requests.wait_for(|requests| *requests >= count).await.is_err() {
+            // The canceller was dropped, so no request can arrive.
             std::future::pending::<()>().await;
         }
     }
@@ -74,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_asks_to_stop_and_the_second_to_leave() {
+    fn first_cancel_is_graceful_and_second_is_forced() {
         let (canceller, cancel) = Cancel::new();
         assert!(!cancel.is_set() && cancel.wait().now_or_never().is_none());
         canceller.cancel();

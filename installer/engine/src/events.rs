@@ -1,17 +1,17 @@
-//! Events on their way from the engine to whoever listens.
+//! Delivers engine events to listeners.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use castrum_planner::event::{EVENT_FORMAT, Event, What};
+use castrum_planner::event::{EVENT_FORMAT, Event, EventKind};
 use castrum_provider::Clock;
 
-/// Someone who is told what happens.
+/// A consumer of engine events, such as the terminal or the journal.
 pub trait Listener: Send {
-    /// Is told one event.
-    fn hear(&mut self, event: &Event);
+    /// Handles one event.
+    fn on_event(&mut self, event: &Event);
 }
 
-/// Where the engine says what happens. Clones speak to the same listeners, in one order.
+/// The sink for engine events. Clones share the listeners, and all listeners see the same order.
 #[derive(Clone)]
 pub struct Events {
     run: Arc<str>,
@@ -20,17 +20,17 @@ pub struct Events {
 }
 
 impl Events {
-    /// Events of the run `run`.
+    /// Creates a sink that tags events with the run ID `run`.
     pub fn new(run: &str, clock: Arc<dyn Clock>, listeners: Vec<Box<dyn Listener>>) -> Self {
         Self { run: run.into(), clock, listeners: Arc::new(Mutex::new(listeners)) }
     }
 
-    /// Tells every listener.
-    pub fn say(&self, what: What) {
+    /// Sends an event to every listener.
+    pub fn emit(&self, kind: EventKind) {
         let event =
-            Event { format_version: EVENT_FORMAT, at: self.clock.now(), run: self.run.to_string(), what };
+            Event { format_version: EVENT_FORMAT, at: self.clock.now(), run: self.run.to_string(), kind };
         for listener in self.listeners.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
-            listener.hear(&event);
+            listener.on_event(&event);
         }
     }
 }

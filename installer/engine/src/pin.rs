@@ -1,101 +1,101 @@
-//! Pinning: every component's packages and bundle, and the agent's program, resolved once and written to the lock file.
+//! Resolves each component's packages and bundle, and the agent binary, and pins them in the lock file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use castrum_artifacts::{
-    Apt, ArtifactError, Cache, Lists, Order, Progress, bundle_all, digest_of, fetch, resolve,
+    Apt, ArtifactError, ArtifactSpec, Cache, ListFreshness, Progress, bundle_all, digest_of, fetch, resolve,
 };
 use castrum_config::stack::{Source, Stack};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, SiteName};
 use castrum_model::os::RELEASE;
 use castrum_model::package::LockedPackage;
-use castrum_planner::event::What;
-use castrum_planner::lock::{LockedComponent, LockedImage, LockedStack, Pins, upgraded};
+use castrum_planner::event::EventKind;
+use castrum_planner::lock::{LockedComponent, LockedImage, LockedStack, Pins, upgrade_pins};
 use castrum_planner::plan::{StepId, StepReason};
 use castrum_provider::Failure;
 
 use crate::events::Events;
 use crate::reconcile::Sites;
 
-/// Why something cannot be pinned.
+/// An error from pinning.
 #[derive(Debug, thiserror::Error)]
 pub enum PinError {
-    /// An artifact cannot be had.
-    #[error("cannot get the platform's packages")]
+    /// An artifact could not be resolved, downloaded or bundled.
+    #[error("failed to fetch the stack's packages")]
     Artifact(#[from] ArtifactError),
-    /// The agent's program is missing.
-    #[error("the node agent `castrum-agent` is not beside `castrum`, and `CASTRUM_AGENT` names none")]
+    /// The agent binary is missing.
+    #[error("the node agent `castrum-agent` was not found next to `castrum` or at `CASTRUM_AGENT`")]
     NoAgent,
-    /// A place does not tell the image that machines start from.
-    #[error("site `{site}`: the image of {RELEASE} cannot be found")]
+    /// The provider failed to find the machine image.
+    #[error("site `{site}`: failed to find an image for {RELEASE}")]
     Image {
         /// The site.
         site: SiteName,
-        /// Why.
+        /// The cause.
         source: Failure,
     },
-    /// The bundle that was made is not the one that is pinned.
-    #[error("the bundle of {component} has the digest {made}, and the lock file pins {pinned}")]
-    OtherBundle {
+    /// The rebuilt bundle differs from the pinned one.
+    #[error("the bundle of {component} has the digest {built}, but the lock file pins {pinned}")]
+    BundleMismatch {
         /// The component.
         component: ComponentName,
-        /// What was made.
-        made: String,
-        /// What is pinned.
+        /// The digest of the rebuilt bundle.
+        built: String,
+        /// The pinned digest.
         pinned: String,
     },
 }
 
-/// Pins what is not pinned, and brings what is pinned into the cache.
+/// Pins everything that is not pinned yet, and fills the cache with all pinned artifacts.
 pub async fn pin(
     stack: &Stack,
-    orders: &BTreeMap<ComponentName, Order>,
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
     cache: &Cache,
     events: &Events,
 ) -> Result<(), PinError> {
     pin_agent(pins, cache)?;
-    pins.components.retain(|name, _| orders.contains_key(name));
-    resolve_new(orders, pins, cache, events).await?;
-    bundle_missing(orders, pins, cache, events).await?;
+    pins.components.retain(|name, _| sources.contains_key(name));
+    resolve_new(sources, pins, cache, events).await?;
+    bundle_missing(sources, pins, cache, events).await?;
     let (name, version, digest) = (stack.name.clone(), stack.version.clone(), stack.digest.clone());
     pins.stack = Some(LockedStack { name, version, digest });
     Ok(())
 }
 
-/// Resolves components anew (`chosen`; all that are pinned, if that is empty), with the lists that the archives have now, and
-/// pins what is found; what was pinned before is kept. Nothing is fetched.
-pub async fn resolve_anew(
-    mut orders: BTreeMap<ComponentName, Order>,
+/// Re-resolves the `chosen` components (all if empty) against fresh package lists and pins the result. Keeps
+/// the previous pins for rollback. Downloads no packages.
+pub async fn resolve_newest(
+    mut sources: BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
     chosen: &BTreeSet<ComponentName>,
     cache: &Cache,
     events: &Events,
 ) -> Result<BTreeSet<ComponentName>, PinError> {
-    let wanted = |name: &ComponentName, order: &Order| {
-        matches!(order.source, Source::Deb(_)) && (chosen.is_empty() || chosen.contains(name))
+    let is_selected = |name: &ComponentName, request: &ArtifactSpec| {
+        matches!(request.source, Source::Deb(_)) && (chosen.is_empty() || chosen.contains(name))
     };
-    orders.retain(|name, order| wanted(name, order));
+    sources.retain(|name, request| is_selected(name, request));
     let id = StepId::CheckPackages;
-    events.say(What::StepStarted {
+    events.emit(EventKind::StepStarted {
         id: id.clone(),
-        reason: StepReason::PackagedComponents { count: orders.len() },
+        reason: StepReason::PackagedComponents { count: sources.len() },
     });
-    let resolved = resolve(&Apt::default(), cache, &orders, Lists::Fresh).await?;
+    let resolved = resolve(&Apt::default(), cache, &sources, ListFreshness::Fresh).await?;
     let count: usize = resolved.values().map(Vec::len).sum();
-    events.say(What::StepDone { id, outcome: format!("{count} packages") });
-    let pinned = orders.into_iter().map(|(name, order)| {
+    events.emit(EventKind::StepDone { id, outcome: format!("{count} packages") });
+    let pinned = sources.into_iter().map(|(name, request)| {
         let packages = resolved.get(&name).cloned().unwrap_or_default();
-        let (source, release) = (Some(order.digest()), order.release);
+        let (source, release) = (Some(request.digest()), request.release);
         (name, LockedComponent { source, release, packages, bundle: None })
     });
-    Ok(upgraded(pins, pinned.collect()))
+    Ok(upgrade_pins(pins, pinned.collect()))
 }
 
-/// Pins the image of every site whose place has images of its own: a newer one that appears later changes nothing.
+/// Pins the image of every site whose provider offers images. An existing pin is not updated.
 pub async fn pin_images(sites: &Sites, pins: &mut Pins) -> Result<(), PinError> {
     let has_images = |site: &SiteName| sites.0.get(site).is_some_and(|provider| provider.images().is_some());
     pins.images.retain(|site, image| has_images(site) && image.release == RELEASE);
@@ -108,8 +108,8 @@ pub async fn pin_images(sites: &Sites, pins: &mut Pins) -> Result<(), PinError> 
     Ok(())
 }
 
-/// Pins the newest image of every site whose place has images of its own, and keeps what was pinned before. The sites that
-/// have another one by that.
+/// Pins the newest image of every site whose provider offers images, and keeps the previous pins for
+/// rollback. Returns the sites whose image changed.
 pub async fn pin_newest_images(sites: &Sites, pins: &mut Pins) -> Result<BTreeSet<SiteName>, PinError> {
     let mut newer = pins.clone();
     newer.images.clear();
@@ -126,117 +126,120 @@ pub async fn pin_newest_images(sites: &Sites, pins: &mut Pins) -> Result<BTreeSe
     Ok(moved)
 }
 
-/// The node agent that is here, if there is one: what an apply would pin.
-pub fn agent_here() -> Option<Blob> {
-    let mut file = File::open(agent_program().ok()?).ok()?;
+/// The locally installed agent binary, which `apply` would pin.
+pub fn local_agent() -> Option<Blob> {
+    let mut file = File::open(agent_binary().ok()?).ok()?;
     let (digest, size) = digest_of(&mut file).ok()?;
     Some(Blob { digest, size })
 }
 
-/// Pins the node agent that is here.
+/// Pins and caches the locally installed agent binary.
 pub fn pin_agent(pins: &mut Pins, cache: &Cache) -> Result<(), PinError> {
-    pins.agent = Some(cache.adopt(&agent_program()?)?);
+    pins.agent = Some(cache.import_file(&agent_binary()?)?);
     Ok(())
 }
 
-/// What is not pinned, or comes from another source by now. Whatever release is named, packages that are pinned make place for such of
-/// their own release: another one is for an upgrade to take.
-fn unpinned(orders: &BTreeMap<ComponentName, Order>, pins: &Pins) -> BTreeMap<ComponentName, Order> {
-    let new = orders.iter().filter_map(|(name, order)| {
+/// Selects the components that are unpinned or whose source has changed. A component with pinned packages
+/// stays on its pinned release; only an upgrade switches releases.
+fn unpinned(
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
+    pins: &Pins,
+) -> BTreeMap<ComponentName, ArtifactSpec> {
+    let new = sources.iter().filter_map(|(name, request)| {
         let pinned = pins.components.get(name);
-        if pinned.is_some_and(|pinned| pinned.source.as_ref() == Some(&order.digest())) {
+        if pinned.is_some_and(|pinned| pinned.source.as_ref() == Some(&request.digest())) {
             return None;
         }
         let packages = pinned.filter(|pinned| !pinned.packages.is_empty());
-        let packages = packages.filter(|_| matches!(order.source, Source::Deb(_)));
-        let release = packages.map_or_else(|| order.release.clone(), |pinned| pinned.release.clone());
-        Some((name.clone(), Order { release, ..order.clone() }))
+        let packages = packages.filter(|_| matches!(request.source, Source::Deb(_)));
+        let release = packages.map_or_else(|| request.release.clone(), |pinned| pinned.release.clone());
+        Some((name.clone(), ArtifactSpec { release, ..request.clone() }))
     });
     new.collect()
 }
 
 async fn resolve_new(
-    orders: &BTreeMap<ComponentName, Order>,
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
     cache: &Cache,
     events: &Events,
 ) -> Result<(), PinError> {
-    let new = unpinned(orders, pins);
+    let new = unpinned(sources, pins);
     if new.is_empty() {
         return Ok(());
     }
     let id = StepId::ResolvePackages;
-    events.say(What::StepStarted {
+    events.emit(EventKind::StepStarted {
         id: id.clone(),
         reason: StepReason::UnpinnedComponents { count: new.len() },
     });
-    let resolved = resolve(&Apt::default(), cache, &new, Lists::Held).await?;
+    let resolved = resolve(&Apt::default(), cache, &new, ListFreshness::Cached).await?;
     let count: usize = resolved.values().map(Vec::len).sum();
-    events.say(What::StepDone { id, outcome: format!("{count} packages") });
-    for (name, order) in new {
+    events.emit(EventKind::StepDone { id, outcome: format!("{count} packages") });
+    for (name, request) in new {
         let packages = resolved.get(&name).cloned().unwrap_or_default();
-        let (source, release) = (Some(order.digest()), order.release);
+        let (source, release) = (Some(request.digest()), request.release);
         pins.components.insert(name, LockedComponent { source, release, packages, bundle: None });
     }
     Ok(())
 }
 
 async fn bundle_missing(
-    orders: &BTreeMap<ComponentName, Order>,
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &mut Pins,
     cache: &Cache,
     events: &Events,
 ) -> Result<(), PinError> {
-    let here = |name: &ComponentName| {
+    let is_cached = |name: &ComponentName| {
         let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         bundle.is_some_and(|bundle| cache.blob(&bundle.digest).is_some())
     };
-    let wanted: BTreeMap<ComponentName, Order> = orders
+    let missing: BTreeMap<ComponentName, ArtifactSpec> = sources
         .iter()
-        .filter(|(name, _)| !here(name))
-        .map(|(name, order)| (name.clone(), order.clone()))
+        .filter(|(name, _)| !is_cached(name))
+        .map(|(name, request)| (name.clone(), request.clone()))
         .collect();
-    if wanted.is_empty() {
+    if missing.is_empty() {
         return Ok(());
     }
     let packages =
         |name: &ComponentName| pins.components.get(name).map(|l| l.packages.clone()).unwrap_or_default();
     let locked: BTreeMap<ComponentName, Vec<LockedPackage>> =
-        wanted.keys().map(|name| (name.clone(), packages(name))).collect();
+        missing.keys().map(|name| (name.clone(), packages(name))).collect();
     let id = StepId::BuildBundles;
-    events.say(What::StepStarted {
+    events.emit(EventKind::StepStarted {
         id: id.clone(),
-        reason: StepReason::MissingBundles { count: wanted.len() },
+        reason: StepReason::MissingBundles { count: missing.len() },
     });
     let listener = |progress: Progress| {
         let label = format!("{:?} {}", progress.stage, progress.artifact).to_lowercase();
-        events.say(What::StepProgress {
+        events.emit(EventKind::StepProgress {
             id: StepId::Transfer { label },
             done: progress.done,
             total: progress.total,
         });
     };
     for (release, names) in by_release(&locked, pins) {
-        let apt = Apt::default().of_release(cache, release, Lists::Held).await?;
+        let apt = Apt::default().for_release(cache, release, ListFreshness::Cached).await?;
         let of_release = |name: &&ComponentName| names.contains(name);
         let some = |name: &ComponentName| (name.clone(), locked[name].clone());
         let packages = locked.keys().filter(of_release).map(some).collect();
-        let orders = wanted.iter().filter(|(name, _)| of_release(name));
-        let orders = orders.map(|(name, order)| (name.clone(), order.clone())).collect();
-        fetch(&apt, cache, &orders, &packages, &listener).await?;
+        let sources = missing.iter().filter(|(name, _)| of_release(name));
+        let sources = sources.map(|(name, request)| (name.clone(), request.clone())).collect();
+        fetch(&apt, cache, &sources, &packages, &listener).await?;
     }
-    let bundles = bundle_all(cache, &wanted, &locked, &listener).await?;
+    let bundles = bundle_all(cache, &missing, &locked, &listener).await?;
     let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
-    events.say(What::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
+    events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
     for (name, bundle) in bundles {
         if let Some(locked) = pins.components.get_mut(&name) {
-            take_bundle(&name, locked, bundle)?;
+            pin_bundle(&name, locked, bundle)?;
         }
     }
     Ok(())
 }
 
-/// The components whose packages were taken from each release.
+/// Groups components by the release that their packages come from.
 fn by_release<'a>(
     locked: &'a BTreeMap<ComponentName, Vec<LockedPackage>>,
     pins: &'a Pins,
@@ -249,22 +252,22 @@ fn by_release<'a>(
     releases
 }
 
-fn take_bundle(name: &ComponentName, locked: &mut LockedComponent, made: Blob) -> Result<(), PinError> {
+fn pin_bundle(name: &ComponentName, locked: &mut LockedComponent, built: Blob) -> Result<(), PinError> {
     match &locked.bundle {
-        Some(pinned) if pinned.digest != made.digest => Err(PinError::OtherBundle {
+        Some(pinned) if pinned.digest != built.digest => Err(PinError::BundleMismatch {
             component: name.clone(),
-            made: made.digest.to_string(),
+            built: built.digest.to_string(),
             pinned: pinned.digest.to_string(),
         }),
         _ => {
-            locked.bundle = Some(made);
+            locked.bundle = Some(built);
             Ok(())
         }
     }
 }
 
-/// `CASTRUM_AGENT`, or `castrum-agent` beside this program.
-fn agent_program() -> Result<PathBuf, PinError> {
+/// The path in `CASTRUM_AGENT`, or else `castrum-agent` next to this executable.
+fn agent_binary() -> Result<PathBuf, PinError> {
     let named = std::env::var_os("CASTRUM_AGENT").map(PathBuf::from);
     let beside = || std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.join("castrum-agent")));
     named.or_else(beside).filter(|path: &PathBuf| Path::is_file(path)).ok_or(PinError::NoAgent)
@@ -272,8 +275,8 @@ fn agent_program() -> Result<PathBuf, PinError> {
 
 #[cfg(test)]
 mod tests {
-    use castrum_artifacts::orders;
-    use castrum_config::blueprint::StackChoice;
+    use castrum_artifacts::artifact_specs;
+    use castrum_config::blueprint::StackConfig;
     use castrum_config::stacks;
     use castrum_model::names::Digest;
 
@@ -282,27 +285,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_pinned_stays_with_its_release_when_another_is_named_until_it_is_upgraded() {
-        let files = |kept: &str| {
-            let mut files = stacks::files("swarm").expect("it is brought along");
+    fn pinned_component_keeps_its_release_until_upgraded() {
+        let files = |paths: &str| {
+            let mut files = stacks::files("swarm").expect("the stack is built in");
             let text = files.get_mut("stack.yaml").expect("the stack");
-            *text = text.replace("usr/bin/etcd, usr/bin/etcdctl", kept);
+            *text = text.replace("usr/bin/etcd, usr/bin/etcdctl", paths);
             files
         };
-        let choice = |release: Option<&str>| StackChoice {
+        let choice = |release: Option<&str>| StackConfig {
             release: release.map(str::to_owned),
-            ..StackChoice::default()
+            ..StackConfig::default()
         };
-        let orders_of = |kept: &str, release| {
-            let files = files(kept);
+        let orders_of = |paths: &str, release| {
+            let files = files(paths);
             let stack = Stack::read(&files).expect("valid");
-            orders(&stack, &files, &choice(release)).expect("orders")
+            artifact_specs(&stack, &files, &choice(release)).expect("artifact specs")
         };
         let etcd: ComponentName = "etcd".parse().expect("a name");
         let mut pins =
             Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name")).pins;
-        let released = |orders: &BTreeMap<ComponentName, Order>, pins: &Pins| {
-            unpinned(orders, pins).remove(&etcd).map(|order| order.release)
+        let released = |sources: &BTreeMap<ComponentName, ArtifactSpec>, pins: &Pins| {
+            unpinned(sources, pins).remove(&etcd).map(|request| request.release)
         };
         let named = orders_of("usr/bin/etcd, usr/bin/etcdctl", Some("trixie"));
         assert_eq!(released(&named, &pins), Some(Some("trixie".to_owned())), "nothing is pinned yet");
@@ -314,6 +317,6 @@ mod tests {
         pins.components.insert(etcd.clone(), pinned);
         assert_eq!(released(&named, &pins), None);
         let edited = orders_of("usr/bin", Some("trixie"));
-        assert_eq!(released(&edited, &pins), Some(None), "the stack says otherwise, and nobody upgraded it");
+        assert_eq!(released(&edited, &pins), Some(None), "an edited component stays on its pinned release");
     }
 }

@@ -1,19 +1,20 @@
 //! Formats timestamps, errors and untrusted text for messages.
 
-use castrum_config::stack::{Class, Undo};
+use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::Timestamp;
 use castrum_planner::change::Difference;
-use castrum_planner::safety::Breach;
+use castrum_planner::safety::Violation;
 use castrum_provider::{Failure, FailureClass};
 
-/// What somebody else said is cut after this many characters.
-const LONGEST: usize = 2000;
+/// Untrusted text is truncated to this many characters.
+const MAX_CHARS: usize = 2000;
 
-/// `text` on one line, without anything that a terminal would obey or that would hide or turn round what it says.
+/// Sanitizes untrusted text for the terminal: joins lines, replaces control and invisible characters, and
+/// truncates.
 pub fn clean(text: &str) -> String {
-    let mut out = String::with_capacity(text.len().min(LONGEST));
+    let mut out = String::with_capacity(text.len().min(MAX_CHARS));
     for (count, char) in text.chars().enumerate() {
-        if count >= LONGEST {
+        if count >= MAX_CHARS {
             out.push('…');
             break;
         }
@@ -27,7 +28,7 @@ pub fn clean(text: &str) -> String {
     out
 }
 
-/// Control characters, direction marks, and what takes no room.
+/// Whether `char` is a control character, a direction mark or a zero-width character.
 pub fn is_hostile(char: char) -> bool {
     char.is_control()
         || matches!(char,
@@ -60,25 +61,25 @@ pub(crate) fn denied(error: &dyn std::error::Error) -> Failure {
 }
 
 /// Names the class of a change and, unless it is reversible, how far it can be undone.
-pub fn change_class(class: Class, undo: Undo) -> String {
+pub fn change_class(class: ChangeClass, undo: Reversibility) -> String {
     match (class, undo) {
-        (Class::Forbidden, _) | (_, Undo::Reversible) => class.as_str().to_owned(),
+        (ChangeClass::Forbidden, _) | (_, Reversibility::Reversible) => class.as_str().to_owned(),
         _ => format!("{}, {}", class.as_str(), undo.as_str()),
     }
 }
 
-/// `setting quotaBytes, 1 -> 2 (restart): its process reads it in etcd.env`.
+/// Describes a difference in one line, for example `setting quotaBytes, 1 -> 2 (restart): REASON`.
 pub fn difference_sentence(difference: &Difference) -> String {
     let ends = match (&difference.from, &difference.to) {
         (Some(from), Some(to)) => format!(", {} -> {}", clean(from), clean(to)),
         _ => String::new(),
     };
-    let class = change_class(difference.class, difference.undo);
+    let class = change_class(difference.class, difference.reversibility);
     format!("{}{ends} ({class}): {}", clean(&difference.attribute.to_string()), clean(&difference.reason))
 }
 
-/// `round 2: edges-3 is away already (its agent has been silent); with edges-1 taken down as well, ...`.
-pub fn breach_sentence(breach: &Breach) -> String {
-    let round = breach.round.map_or_else(String::new, |round| format!("round {round}: "));
-    format!("{round}{}", clean(&breach.to_string()))
+/// Describes a violation in one line, prefixed with its round if it has one.
+pub fn violation_sentence(violation: &Violation) -> String {
+    let round = violation.round.map_or_else(String::new, |round| format!("round {round}: "));
+    format!("{round}{}", clean(&violation.to_string()))
 }

@@ -1,110 +1,115 @@
-//! Bake time: a healthy node watches a change for a while, and rolls it back if it does not become healthy with it.
+//! Bake time: a healthy node watches a change for a while, and rolls it back if it does not become healthy
+//! with it.
 //!
 //! ```text
-//! healthy with A ──B changes a component of A──▶ B bakes ──all components healthy for `steady`──▶ B
+//! healthy with A ──B changes a component of A──▶ B bakes ──all components healthy for `min_healthy`──▶ B
 //!                                                  │
 //!                                                  ├─ a process fails to start, or keeps crashing
-//!                                                  └─ a component is not healthy within `settle`
+//!                                                  └─ a component is not healthy within `ready_timeout`
 //!                                                  ▼
 //!                                   A again, until a manifest newer than B arrives;
-//!                                   or still B, if the cluster no longer admits A's version
+//!                                   or still B, if the cluster no longer accepts A's version
 //! ```
 //!
-//! Time in which the agent did not run (the machine was paused, for example) does not count, because no check ran either.
+//! Time in which the agent did not run (the machine was paused, for example) does not count, because no check
+//! ran either.
 //!
-//! The node rolls back by itself, so it also recovers when the installer was killed or the change broke the connection to it.
-//! The rollback appears in the node's status, where the planner finds it.
+//! The node rolls back by itself, so it also recovers when the CLI was killed or the change broke the
+//! connection to it. The rollback appears in the node's status, where the planner finds it.
 
 use std::collections::BTreeMap;
 
-use castrum_model::manifest::{ComponentManifest, Manifest, ProbationTerms};
+use castrum_model::manifest::{BakePolicy, ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_model::status::{Phase, RollbackReason};
 
-use super::decide::{Decision, awaits_drain, runs};
+use super::decide::{Decision, awaits_drain, is_running_current};
 use super::facts::NodeFacts;
 
-/// A process that could not be started so often, or ended so often, is not waited for any longer.
-const TRIES: u32 = 3;
-/// How often a process may end and be restarted.
-const RESTARTS: u32 = 5;
+/// The change fails early after this many failed attempts to start a process.
+const MAX_START_ATTEMPTS: u32 = 3;
+/// The change fails early after systemd has restarted a process this many times.
+const MAX_RESTARTS: u32 = 5;
 
-/// It is judged so often at the least, in milliseconds;
-const EVERY_MS: u64 = 4_000;
-/// whatever is longer between two judgements counts as no more than this,
-const COUNTED_MS: u64 = 10_000;
-/// and once in a probation so much is left after such a time, for checks to run again. Who was well and is ill again has as long.
+/// The longest interval between two evaluations of a baking change, in milliseconds.
+const EVALUATION_INTERVAL_MS: u64 = 4_000;
+/// A longer gap between two evaluations counts as only this many milliseconds, because the agent was not
+/// running.
+const MAX_COUNTED_GAP_MS: u64 = 10_000;
+/// The time that checks get to pass again, in milliseconds: after the first long gap, or after a healthy
+/// component turns unhealthy.
 const RECHECK_MS: u64 = 30_000;
 
 /// The timers of a change that is baking. Times are monotonic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bake {
-    /// Since when.
+    /// When the bake began.
     since: Timestamp,
-    /// When it last waited for the node's workload to be gone.
+    /// When the bake last waited for the node to drain.
     drained: Option<Timestamp>,
-    /// Since when all of it has been healthy; `None` while something is not.
-    well_since: Option<Timestamp>,
-    /// When something that had been healthy was not any more.
+    /// Since when all components have been healthy; `None` while one is not.
+    healthy_since: Option<Timestamp>,
+    /// When a component last turned unhealthy after all had been healthy.
     relapsed: Option<Timestamp>,
-    /// When it was last judged.
-    judged: Option<Timestamp>,
-    /// Whether checks were given time to run again.
+    /// When the change was last evaluated.
+    evaluated_at: Option<Timestamp>,
+    /// Whether the checks have already been given extra time after a gap.
     rechecked: bool,
-    /// How often the process of each component had ended and been restarted when it was first judged: that was not the change.
+    /// Each component's restart count at the first evaluation. The change did not cause those restarts.
     restarts: BTreeMap<ComponentName, u32>,
 }
 
 /// The state of a change after one evaluation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BakeOutcome {
-    /// It goes on; look again then at the latest.
-    GoesOn(Timestamp),
+    /// The change is still baking. Evaluate it again at this time at the latest.
+    Pending(Timestamp),
     /// The change is good.
     Passed,
-    /// The node goes back, and why.
+    /// The change failed, and the node rolls back.
     Failed(RollbackReason),
-    /// Likewise, but there is no way back: the node stays with the change, and is as ill as it is.
-    Stays(RollbackReason),
+    /// The change failed but cannot be rolled back, so the node keeps it and stays unhealthy.
+    FailedIrreversibly(RollbackReason),
 }
 
-/// What `next` makes otherwise of the components that `before` has already, with what they would be.
-pub fn changed(before: &Manifest, next: &Manifest) -> BTreeMap<ComponentName, Digest> {
+/// The components of `before` that `next` changes, with their digests in `next`.
+pub fn changed_components(before: &Manifest, next: &Manifest) -> BTreeMap<ComponentName, Digest> {
     let changed = next.components.iter().filter(|component| {
-        let known = before.components.iter().find(|known| known.name == component.name);
-        known.is_some_and(|known| known.digest != component.digest)
+        let previous = before.components.iter().find(|previous| previous.name == component.name);
+        previous.is_some_and(|previous| previous.digest != component.digest)
     });
     changed.map(|component| (component.name.clone(), component.digest.clone())).collect()
 }
 
-/// Whether a node that was well with `before` tries `next`: something of what it runs is otherwise, and can be as it was
-/// again. Data that is replaced, and a membership that is founded anew, cannot.
-pub fn is_tried(before: &Manifest, next: &Manifest) -> bool {
-    let founding = |component: &ComponentManifest| component.membership.as_ref().map(|m| m.founding);
-    let for_good = next.components.iter().any(|component| {
-        let known = before.components.iter().find(|known| known.name == component.name);
-        component.restore.is_some() || known.is_some_and(|known| founding(known) != founding(component))
+/// Whether a node that was healthy with `before` should bake `next`: a component changes, and the change is
+/// reversible. A restore or a re-bootstrap is not reversible.
+pub fn should_bake(before: &Manifest, next: &Manifest) -> bool {
+    let epoch = |component: &ComponentManifest| component.membership.as_ref().map(|m| m.epoch);
+    let irreversible = next.components.iter().any(|component| {
+        let previous = before.components.iter().find(|previous| previous.name == component.name);
+        component.restore.is_some() || previous.is_some_and(|previous| epoch(previous) != epoch(component))
     });
-    next.probation.is_some() && !for_good && !changed(before, next).is_empty()
+    next.bake.is_some() && !irreversible && !changed_components(before, next).is_empty()
 }
 
 impl Bake {
-    /// One that begins.
-    pub fn begun(now: Timestamp) -> Self {
-        let (drained, well_since, relapsed, judged) = (None, None, None, None);
+    /// Starts a bake at `now`.
+    pub fn new(now: Timestamp) -> Self {
+        let (drained, healthy_since, relapsed, evaluated_at) = (None, None, None, None);
         Self {
             since: now,
             drained,
-            well_since,
+            healthy_since,
             relapsed,
-            judged,
+            evaluated_at,
             rechecked: false,
             restarts: BTreeMap::new(),
         }
     }
 
-    /// How `next` stands on a node that was well with `before`. What `before` does not have is not part of the probation.
-    pub fn judge(
+    /// Evaluates `next` on a node that was healthy with `before`. Components that are new in `next` are
+    /// ignored.
+    pub fn evaluate(
         &mut self,
         before: &Manifest,
         next: &Manifest,
@@ -112,39 +117,45 @@ impl Bake {
         decision: &Decision,
         now: Timestamp,
     ) -> BakeOutcome {
-        let Some(terms) = &next.probation else { return BakeOutcome::Passed };
-        self.leave_out_unjudged(u64::from(terms.settle) * 1000, now);
+        let Some(policy) = &next.bake else { return BakeOutcome::Passed };
+        self.skip_gap(u64::from(policy.ready_timeout) * 1000, now);
         self.count_restarts(facts);
-        match self.stands(before, next, facts, decision, now) {
-            BakeOutcome::GoesOn(until) => BakeOutcome::GoesOn(until.min(now.plus(EVERY_MS))),
-            BakeOutcome::Failed(why) if has_no_way_back(before, next, facts) => BakeOutcome::Stays(why),
+        match self.evaluate_health(before, next, facts, decision, now) {
+            BakeOutcome::Pending(until) => BakeOutcome::Pending(until.min(now.plus(EVALUATION_INTERVAL_MS))),
+            BakeOutcome::Failed(reason) if is_irreversible(before, next, facts) => {
+                BakeOutcome::FailedIrreversibly(reason)
+            }
             other => other,
         }
     }
 
-    /// Moves on what began before a time in which nobody judged, by that time.
-    fn leave_out_unjudged(&mut self, settle_ms: u64, now: Timestamp) {
-        let last = self.judged.replace(now).unwrap_or(self.since);
-        let left_out = now.since(last).saturating_sub(COUNTED_MS);
-        if left_out == 0 {
+    /// Shifts the timers so that a long gap since the last evaluation does not count.
+    fn skip_gap(&mut self, ready_timeout_ms: u64, now: Timestamp) {
+        let last = self.evaluated_at.replace(now).unwrap_or(self.since);
+        let skipped = now.since(last).saturating_sub(MAX_COUNTED_GAP_MS);
+        if skipped == 0 {
             return;
         }
-        let times =
-            [Some(&mut self.since), self.drained.as_mut(), self.well_since.as_mut(), self.relapsed.as_mut()];
+        let times = [
+            Some(&mut self.since),
+            self.drained.as_mut(),
+            self.healthy_since.as_mut(),
+            self.relapsed.as_mut(),
+        ];
         for time in times.into_iter().flatten() {
-            *time = time.plus(left_out);
+            *time = time.plus(skipped);
         }
-        let begun = self.drained.as_mut().unwrap_or(&mut self.since);
+        let start = self.drained.as_mut().unwrap_or(&mut self.since);
         if !std::mem::replace(&mut self.rechecked, true) {
-            let used = settle_ms.saturating_sub(RECHECK_MS).min(now.since(*begun));
-            *begun = Timestamp(now.0 - used);
+            let used = ready_timeout_ms.saturating_sub(RECHECK_MS).min(now.since(*start));
+            *start = Timestamp(now.0 - used);
         }
     }
 
-    /// They are counted from the last start that somebody asked for.
+    /// Records the baseline restart counts. systemd resets its counter on every explicit start.
     fn count_restarts(&mut self, facts: &NodeFacts) {
-        for (name, held) in &facts.components {
-            let now = held.unit.restarts;
+        for (name, state) in &facts.components {
+            let now = state.unit.restarts;
             let before = self.restarts.entry(name.clone()).or_insert(now);
             if now < *before {
                 *before = 0;
@@ -152,7 +163,7 @@ impl Bake {
         }
     }
 
-    fn stands(
+    fn evaluate_health(
         &mut self,
         before: &Manifest,
         next: &Manifest,
@@ -160,78 +171,82 @@ impl Bake {
         decision: &Decision,
         now: Timestamp,
     ) -> BakeOutcome {
-        let Some(terms) = &next.probation else { return BakeOutcome::Passed };
+        let Some(policy) = &next.bake else { return BakeOutcome::Passed };
         if awaits_drain(next, facts) {
-            return self.await_drain(terms.drain, decision, now);
+            return self.await_drain(policy.drain_timeout, decision, now);
         }
-        let had = |component: &&ComponentManifest| before.components.iter().any(|c| c.name == component.name);
-        let watched = || next.components.iter().map(AsRef::as_ref).filter(had);
-        let ill = |component: &&ComponentManifest| {
+        let existed =
+            |component: &&ComponentManifest| before.components.iter().any(|c| c.name == component.name);
+        let watched = || next.components.iter().map(AsRef::as_ref).filter(existed);
+        let unhealthy = |component: &&ComponentManifest| {
             decision.phases.get(&component.name).is_none_or(|progress| progress.phase != Phase::Healthy)
         };
-        let Some(first) = watched().find(ill) else {
-            let since = *self.well_since.get_or_insert(now);
-            let end = since.plus(u64::from(terms.steady) * 1000);
-            return if end <= now { BakeOutcome::Passed } else { BakeOutcome::GoesOn(end) };
+        let Some(first) = watched().find(unhealthy) else {
+            let since = *self.healthy_since.get_or_insert(now);
+            let end = since.plus(u64::from(policy.min_healthy) * 1000);
+            return if end <= now { BakeOutcome::Passed } else { BakeOutcome::Pending(end) };
         };
-        if self.well_since.take().is_some() {
+        if self.healthy_since.take().is_some() {
             self.relapsed = Some(now);
         }
-        if let Some(broken) = watched().filter(ill).find(|component| self.is_broken(component, facts)) {
+        if let Some(broken) = watched().filter(unhealthy).find(|component| self.is_broken(component, facts)) {
             return failed(broken, decision);
         }
-        let end = self.ends(terms);
-        // Whoever only waits does so for another, which knows why.
+        let end = self.deadline(policy);
+        // Blame a component that is not merely waiting for another, because its note has the cause.
         let waits = |component: &&ComponentManifest| {
             decision.phases.get(&component.name).is_some_and(|progress| progress.phase == Phase::Waiting)
         };
-        let cause = watched().filter(ill).find(|component| !waits(component)).unwrap_or(first);
-        if end <= now { failed(cause, decision) } else { BakeOutcome::GoesOn(end) }
+        let cause = watched().filter(unhealthy).find(|component| !waits(component)).unwrap_or(first);
+        if end <= now { failed(cause, decision) } else { BakeOutcome::Pending(end) }
     }
 
-    /// When whatever is ill then is ill for good. Who was well by then is given time for what passes, such as the choice of another
-    /// leader, though not again and again.
-    fn ends(&self, terms: &ProbationTerms) -> Timestamp {
-        let settled = self.drained.unwrap_or(self.since).plus(u64::from(terms.settle) * 1000);
-        let last = settled.plus(u64::from(terms.steady) * 2000);
-        settled.max(self.relapsed.map_or(settled, |at| at.plus(RECHECK_MS).min(last)))
+    /// The time at which an unhealthy component fails the change. A node that was already healthy gets a
+    /// bounded extension for transient failures, such as a leader election.
+    fn deadline(&self, policy: &BakePolicy) -> Timestamp {
+        let ready_by = self.drained.unwrap_or(self.since).plus(u64::from(policy.ready_timeout) * 1000);
+        let last = ready_by.plus(u64::from(policy.min_healthy) * 2000);
+        ready_by.max(self.relapsed.map_or(ready_by, |at| at.plus(RECHECK_MS).min(last)))
     }
 
     fn is_broken(&self, component: &ComponentManifest, facts: &NodeFacts) -> bool {
         let name = &component.name;
-        let tried = facts.attempts.iter().any(|attempt| {
+        let start_failed = facts.attempts.iter().any(|attempt| {
             let action = &attempt.action;
             action.starts()
                 && action.component() == Some(name)
                 && attempt.error.is_some()
-                && attempt.count >= TRIES
+                && attempt.count >= MAX_START_ATTEMPTS
         });
         let before = self.restarts.get(name).copied().unwrap_or_default();
-        let ends = |restarts: u32| restarts.saturating_sub(before) >= RESTARTS;
-        tried || facts.components.get(name).is_some_and(|held| ends(held.unit.restarts))
+        let keeps_crashing = |restarts: u32| restarts.saturating_sub(before) >= MAX_RESTARTS;
+        start_failed || facts.components.get(name).is_some_and(|state| keeps_crashing(state.unit.restarts))
     }
 
-    /// Nothing is restarted while work is left, and the change does not wait for ever.
+    /// Waits for the node to drain before any restart, and fails the change after the drain timeout.
     fn await_drain(&mut self, seconds: u32, decision: &Decision, now: Timestamp) -> BakeOutcome {
-        (self.drained, self.well_since) = (Some(now), None);
+        (self.drained, self.healthy_since) = (Some(now), None);
         let end = self.since.plus(u64::from(seconds) * 1000);
         if end > now {
-            return BakeOutcome::GoesOn(end);
+            return BakeOutcome::Pending(end);
         }
-        let said = decision.availability.as_ref();
-        let (tasks, note) = said.map_or((None, None), |said| (said.workload, said.note.clone()));
+        let availability = decision.availability.as_ref();
+        let (tasks, note) = availability
+            .map_or((None, None), |availability| (availability.workload, availability.note.clone()));
         BakeOutcome::Failed(RollbackReason::DrainTimeout { seconds, tasks, note })
     }
 }
 
-/// Whether something was begun that the node cannot undo: a process of `before` does not run any more, and is let in nowhere.
-fn has_no_way_back(before: &Manifest, next: &Manifest, facts: &NodeFacts) -> bool {
-    let for_good = next.probation.iter().flat_map(|terms| &terms.for_good);
-    for_good.into_iter().any(|name| {
-        let of = |manifest: &Manifest| manifest.components.iter().find(|c| c.name == *name).cloned();
-        let Some((before, next)) = of(before).zip(of(next)) else { return false };
-        let still = facts.components.get(name).is_some_and(|held| runs(&before, held));
-        before.bundle != next.bundle && !still
+/// Whether an irreversible upgrade has begun: the old process has stopped, and the cluster no longer accepts
+/// its version.
+fn is_irreversible(before: &Manifest, next: &Manifest, facts: &NodeFacts) -> bool {
+    let irreversible = next.bake.iter().flat_map(|policy| &policy.irreversible);
+    irreversible.into_iter().any(|name| {
+        let find_in = |manifest: &Manifest| manifest.components.iter().find(|c| c.name == *name).cloned();
+        let Some((before, next)) = find_in(before).zip(find_in(next)) else { return false };
+        let still_running =
+            facts.components.get(name).is_some_and(|state| is_running_current(&before, state));
+        before.bundle != next.bundle && !still_running
     })
 }
 

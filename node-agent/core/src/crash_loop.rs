@@ -11,11 +11,11 @@ use castrum_model::status::Phase;
 use crate::decide::Decision;
 use crate::facts::{NodeFacts, UnitSnapshot, UnitState};
 
-/// A crash loop is at least this many crashes in a row,
+/// A crash loop has at least this many consecutive crashes.
 const LOOP_CRASHES: u32 = 5;
-/// over at least this many milliseconds.
+/// A crash loop lasts at least this many milliseconds.
 const LOOP_MS: u64 = 20_000;
-/// A process that stays up for this many milliseconds ends the row.
+/// A process that stays up for this many milliseconds resets the crash count.
 const STABLE_MS: u64 = 15_000;
 
 /// The crashes of the components that are not healthy.
@@ -35,7 +35,7 @@ struct History {
 }
 
 impl Crashes {
-    /// Takes in the current state of the units. Returns the components whose log should be read.
+    /// Records the current state of the units. Returns the components whose log should be read.
     pub(crate) fn observe(
         &mut self,
         manifest: &Manifest,
@@ -48,7 +48,7 @@ impl Crashes {
         let mut previous = std::mem::take(&mut self.units);
         for component in &manifest.components {
             let name = &component.name;
-            let started_with = facts.components.get(name).and_then(|held| held.unit.started_with.as_ref());
+            let started_with = facts.components.get(name).and_then(|state| state.unit.started_with.as_ref());
             let healthy = decision.phases.get(name).is_some_and(|progress| progress.phase == Phase::Healthy);
             // Crashes of another configuration say nothing about this one.
             if healthy || started_with != Some(&component.process_digest()) {

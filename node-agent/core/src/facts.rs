@@ -1,121 +1,125 @@
-//! The words of the decision: what a node looks like, and what can be done about it. Plain data, all of it.
+//! The input and output of a decision, as plain data: the facts about a node, and the actions that change
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::availability::{Asked, Availability};
+use castrum_model::availability::{Availability, AvailabilityRequest};
 use castrum_model::manifest::{Blob, ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest, Timestamp};
-use castrum_model::preflight::{PREFLIGHT_AGAIN_MS, Report};
+use castrum_model::preflight::{PREFLIGHT_RETRY_MS, PreflightReport};
 use castrum_model::status::CheckResult;
 use serde::{Deserialize, Serialize};
 
-/// What a node looks like, as far as decisions need it.
+/// The observed state of a node, as input for a decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
     /// The verified blobs that the node has.
     pub blobs: BTreeSet<Digest>,
-    /// Blobs that are never collected: the agent's own.
+    /// Blobs that are never deleted: the agent's own binaries.
     pub pinned: BTreeSet<Digest>,
     /// The unpacked components, by [`store_name`].
     pub stores: BTreeSet<String>,
-    /// The config trees laid down, by [`config_name`].
+    /// The installed config trees, by [`config_name`].
     pub configs: BTreeSet<String>,
-    /// The sets of links that exist, by [`set_name`].
-    pub sets: BTreeMap<String, SetFacts>,
-    /// The set that the active link points to.
+    /// The installed releases, by [`release_name`]. A release is a directory of links to each component's
+    /// bundle and config.
+    pub releases: BTreeMap<String, ReleaseFacts>,
+    /// The release that the `active` symlink points to.
     pub active: Option<String>,
     /// The components whose unit the service manager can find.
     pub linked: BTreeSet<ComponentName>,
     /// The system accounts that exist.
     pub accounts: BTreeSet<String>,
-    /// Those data folders of the manifest that exist and have the right owner.
-    pub folders: BTreeSet<String>,
+    /// The manifest's data directories that exist and have the right owner.
+    pub directories: BTreeSet<String>,
     /// The [`units_digest`] of the unit files that the service manager last read.
     pub units_loaded: Option<Digest>,
-    /// What the node carries: everything that was ever activated and not yet forgotten.
-    pub components: BTreeMap<ComponentName, HeldFacts>,
-    /// What the machine lacks, as it was last measured.
+    /// The installed components: those that were activated and have not been removed.
+    pub components: BTreeMap<ComponentName, ComponentFacts>,
+    /// The latest preflight report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub preflight: Option<Report>,
-    /// The digest of the credentials that were laid down; `None`: the node has those that it joined with.
+    pub preflight: Option<PreflightReport>,
+    /// The digest of the installed credentials; `None` if the node has those that it joined with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
     /// The installed keys from `access.authorizedKeys`; `None` on an existing host, whose logins Castrum does not manage.
     pub authorized_keys: Option<Vec<String>>,
-    /// Whether what the manifest makes otherwise is on probation.
+    /// Whether the manifest's change is baking.
     #[serde(default)]
-    pub on_probation: bool,
-    /// What was tried and did not (yet) bring what it is for.
+    pub baking: bool,
+    /// Recent actions that failed or have not had their effect yet. They determine the backoff.
     pub attempts: Vec<Attempt>,
 }
 
-/// What a set of links refers to.
+/// The directories that a release links to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetFacts {
-    /// Store folders.
+pub struct ReleaseFacts {
+    /// Unpacked bundles.
     pub stores: BTreeSet<String>,
     /// Config trees.
     pub configs: BTreeSet<String>,
 }
 
-/// What is known of one component that the node carries.
+/// The observed state of one installed component.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldFacts {
-    /// Its wave, so that it can be stopped in reverse boot order once no manifest names it any more.
+pub struct ComponentFacts {
+    /// The component's wave. It is stored so that a component that left the manifest can be stopped in
+    /// reverse boot order.
     pub wave: u32,
     /// Its unit.
     pub unit: UnitFacts,
-    /// Whether the node is a member of what it is for.
+    /// Whether the node is a member of the component's cluster.
     pub member: bool,
-    /// Of which founding of the platform.
+    /// The epoch of that membership.
     #[serde(default)]
-    pub founding: u64,
-    /// The founding that it has begun to join, or to lay down, and is not known to be a member of: it may be one all the same.
+    pub epoch: u64,
+    /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member
+    /// already.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joining: Option<u64>,
-    /// What was last asked about the node's availability in what it is for.
+    /// The last request to cordon, drain or uncordon the node in this component.
     #[serde(default)]
-    pub asked: Asked,
-    /// How much of its workload runs on the node; `None`: not counted.
+    pub availability_request: AvailabilityRequest,
+    /// The number of the component's tasks on the node; `None` if they are not counted.
     #[serde(default)]
     pub workload: Option<u32>,
-    /// The process digest with which it was healthy once.
-    pub settled: Option<Digest>,
-    /// What its data was last replaced by.
+    /// The process digest with which the component was last healthy.
+    pub healthy_with: Option<Digest>,
+    /// The last completed restore.
     #[serde(default)]
-    pub restored: Option<Restored>,
-    /// The change of its members that was made last.
+    pub restored: Option<CompletedRestore>,
+    /// The serial of the last member operation that this node completed.
     #[serde(default)]
-    pub seated: Option<u64>,
+    pub last_member_operation: Option<u64>,
     /// The last result of each check since its process was started.
     pub checks: BTreeMap<String, CheckResult>,
 }
 
-/// What a component's data was last replaced by.
+/// A completed restore of a component's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Restored {
-    /// The restore.
+pub struct CompletedRestore {
+    /// The ID of the restore.
     pub id: String,
-    /// The snapshot that was laid down, for whoever looks into a node.
+    /// The restored snapshot. Recorded only for debugging.
     pub snapshot: Digest,
 }
 
-/// What the service manager says of a unit, and what we know of its process.
+/// The state of a systemd unit, and the inputs of its process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitFacts {
     /// Its state.
     pub state: UnitState,
     /// How often the service manager restarted it.
     pub restarts: u32,
-    /// Since when it is in this state, by the clock that decisions are made by.
+    /// When the unit entered this state, by the monotonic clock.
     #[serde(default)]
     pub since: Timestamp,
-    /// The process digest that it was started with, or has taken up since by a reload.
+    /// The process digest that the unit was started or last reloaded with.
     pub started_with: Option<Digest>,
-    /// The digest of what it has taken up and only a restart changes, where that is known.
+    /// The digest of the process inputs that only a restart changes, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fixed: Option<Digest>,
+    pub restart_digest: Option<Digest>,
 }
 
 /// What systemd reports about a unit.
@@ -124,7 +128,7 @@ pub struct UnitSnapshot {
     /// Its state.
     pub state: UnitState,
     /// The state and sub-state as systemd spells them, for display only.
-    pub words: String,
+    pub description: String,
     /// Whether its process has exited and systemd is about to restart it.
     pub awaits_restart: bool,
     /// How often systemd restarted it.
@@ -141,7 +145,7 @@ impl Default for UnitSnapshot {
     fn default() -> Self {
         Self {
             state: UnitState::Unknown,
-            words: "not known".to_owned(),
+            description: "not known".to_owned(),
             awaits_restart: false,
             restarts: 0,
             invocation: None,
@@ -151,39 +155,39 @@ impl Default for UnitSnapshot {
     }
 }
 
-/// The state of a unit, as the service manager tells it.
+/// The state of a unit, as systemd reports it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UnitState {
     /// Not running.
     #[default]
     Inactive,
-    /// On its way up, or between two restarts.
+    /// Starting, or waiting between two restarts.
     Activating,
     /// Running.
     Active,
-    /// On its way down.
+    /// Stopping.
     Deactivating,
-    /// It ended badly, and the service manager has given up on it.
+    /// The process failed, and systemd has stopped restarting it.
     Failed,
-    /// The service manager does not answer.
+    /// systemd does not respond.
     Unknown,
 }
 
-/// Something that can be done on a node. Each is idempotent.
+/// An operation that the agent performs on its node. Every action is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case")]
 pub enum Action {
-    /// Measure what the machine has, for the demands of that digest.
+    /// Run the preflight checks.
     Preflight {
-        /// The digest of the demands.
-        of: Digest,
-        /// Whether nothing of the platform is on the node yet.
-        bare: bool,
+        /// The digest of the requirements to check.
+        requirements_digest: Digest,
+        /// Whether the node has no components yet.
+        is_fresh: bool,
     },
     /// Get a blob from a master or a peer and verify it.
     Fetch {
-        /// What it is for.
+        /// The component that needs the blob.
         component: ComponentName,
         /// The blob.
         blob: Blob,
@@ -195,21 +199,21 @@ pub enum Action {
         /// Its blob.
         blob: Blob,
     },
-    /// Make a system account.
-    Account {
-        /// What it is for.
+    /// Create a system account.
+    CreateAccount {
+        /// The component that runs as the account.
         component: ComponentName,
         /// Its name.
         account: String,
     },
-    /// Make a data folder, with owner and mode.
-    Folder {
-        /// What it is for.
+    /// Create a data directory with its owner and mode.
+    CreateDirectory {
+        /// The component that uses the directory.
         component: ComponentName,
         /// Its path.
         path: String,
     },
-    /// Lay down a config tree.
+    /// Write a config tree.
     Configure {
         /// The component.
         component: ComponentName,
@@ -218,19 +222,19 @@ pub enum Action {
     },
     /// Installs the manifest's SSH keys in place of the previous ones.
     AuthorizeKeys,
-    /// Lay down what the node shows and trusts; the agent is started anew with it.
-    Equip {
+    /// Install the node's certificate and trusted keys. The agent then restarts to use them.
+    InstallCredentials {
         /// The digest of the credentials.
         credentials: Digest,
     },
-    /// Switch to a set, whole; also lets the service manager find the units.
+    /// Switch to a release atomically, and link its units for systemd.
     Activate {
-        /// The set's [`set_name`].
-        set: String,
+        /// The release's [`release_name`].
+        release: String,
     },
-    /// Let the service manager read the unit files again.
+    /// Make systemd reload its unit files.
     Reload {
-        /// The [`units_digest`] of what it reads.
+        /// The [`units_digest`] of those files.
         units: Digest,
     },
     /// Start a unit that does not run.
@@ -240,82 +244,82 @@ pub enum Action {
         /// Its process digest.
         process: Digest,
     },
-    /// Restart a unit whose process reads something else than it shall.
+    /// Restart a unit whose process has outdated inputs.
     Restart {
         /// The component.
         component: ComponentName,
         /// Its process digest.
         process: Digest,
     },
-    /// Tell a process to read its files again.
+    /// Make a process reload its config files.
     ReloadUnit {
         /// The component.
         component: ComponentName,
         /// Its process digest.
         process: Digest,
     },
-    /// Stop the unit of a component that no longer belongs here.
+    /// Stop a component's unit.
     Stop {
         /// The component.
         component: ComponentName,
     },
-    /// Forget a stopped component.
+    /// Unlink a stopped component's unit and drop its state.
     Forget {
         /// The component.
         component: ComponentName,
     },
-    /// Replace the data of a component whose process does not run.
+    /// Restore the data of a stopped component from a snapshot.
     Restore {
         /// The component.
         component: ComponentName,
-        /// The restore.
+        /// The ID of the restore.
         id: String,
     },
-    /// Leave what was founded before all masters were lost.
+    /// Leave the cluster of an earlier epoch, after a re-bootstrap.
     Leave {
         /// The component.
         component: ComponentName,
     },
-    /// Make the node a member, unless it is one.
+    /// Join the component's cluster, unless the node is already a member.
     Join {
         /// The component.
         component: ComponentName,
     },
-    /// Ask a master to set the node's availability in what the component is for.
-    Ask {
+    /// Ask a master to cordon, drain or uncordon the node in a component.
+    SetAvailability {
         /// The component.
         component: ComponentName,
-        /// What is asked for.
-        want: Availability,
+        /// The requested availability.
+        desired: Availability,
     },
-    /// Make a change of a component's members.
-    Seat {
+    /// Add, promote or remove a member of a component.
+    ChangeMembers {
         /// The component.
         component: ComponentName,
-        /// Which change.
+        /// The serial of the member operation.
         serial: u64,
     },
-    /// Remove what nothing refers to.
-    Collect {
-        /// Store folders.
+    /// Delete files that are no longer used.
+    CollectGarbage {
+        /// Unpacked bundles.
         stores: BTreeSet<String>,
         /// Config trees.
         configs: BTreeSet<String>,
-        /// Sets.
-        sets: BTreeSet<String>,
+        /// Releases.
+        releases: BTreeSet<String>,
         /// Blobs.
         blobs: BTreeSet<Digest>,
     },
 }
 
 impl Action {
-    /// The component that it is about; `None` if it is about the whole node.
+    /// The component that the action applies to; `None` if it applies to the whole node.
     pub fn component(&self) -> Option<&ComponentName> {
         match self {
             Self::Fetch { component, .. }
             | Self::Unpack { component, .. }
-            | Self::Account { component, .. }
-            | Self::Folder { component, .. }
+            | Self::CreateAccount { component, .. }
+            | Self::CreateDirectory { component, .. }
             | Self::Configure { component, .. }
             | Self::Start { component, .. }
             | Self::Restart { component, .. }
@@ -325,18 +329,19 @@ impl Action {
             | Self::Restore { component, .. }
             | Self::Leave { component }
             | Self::Join { component }
-            | Self::Seat { component, .. }
-            | Self::Ask { component, .. } => Some(component),
+            | Self::ChangeMembers { component, .. }
+            | Self::SetAvailability { component, .. } => Some(component),
             Self::Preflight { .. }
             | Self::AuthorizeKeys
-            | Self::Equip { .. }
+            | Self::InstallCredentials { .. }
             | Self::Activate { .. }
             | Self::Reload { .. }
-            | Self::Collect { .. } => None,
+            | Self::CollectGarbage { .. } => None,
         }
     }
 
-    /// Whether it touches the component's process: then it counts as done only once the component is healthy.
+    /// Whether the action starts, restarts or reloads a process. Such an action is complete only once the
+    /// component is healthy.
     pub fn starts(&self) -> bool {
         matches!(self, Self::Start { .. } | Self::Restart { .. } | Self::ReloadUnit { .. })
     }
@@ -345,15 +350,15 @@ impl Action {
     pub fn joins(&self, manifest: &Manifest) -> Option<(&ComponentName, u64)> {
         let (Self::Join { component } | Self::Restore { component, .. }) = self else { return None };
         let named = manifest.components.iter().find(|other| other.name == *component)?;
-        Some((component, named.membership.as_ref()?.founding))
+        Some((component, named.membership.as_ref()?.epoch))
     }
 
     /// Whether this action and `other` must not run at the same time.
     pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
-        let collects = |action: &Self| matches!(action, Self::Collect { .. });
+        let collects = |action: &Self| matches!(action, Self::CollectGarbage { .. });
         self == other
             // Both rewrite `authorized_keys`.
-            || matches!((self, other), (Self::AuthorizeKeys, Self::Equip { .. }) | (Self::Equip { .. }, Self::AuthorizeKeys))
+            || matches!((self, other), (Self::AuthorizeKeys, Self::InstallCredentials { .. }) | (Self::InstallCredentials { .. }, Self::AuthorizeKeys))
             || collects(self)
             || collects(other)
             || (self.switches_node() && other.switches_node())
@@ -362,7 +367,7 @@ impl Action {
 
     /// Whether it is a step of switching the whole node to new files.
     pub(crate) fn switches_node(&self) -> bool {
-        matches!(self, Self::Equip { .. } | Self::Activate { .. } | Self::Reload { .. })
+        matches!(self, Self::InstallCredentials { .. } | Self::Activate { .. } | Self::Reload { .. })
     }
 
     /// The component whose process or membership it changes.
@@ -371,24 +376,24 @@ impl Action {
             self,
             Self::Fetch { .. }
                 | Self::Unpack { .. }
-                | Self::Account { .. }
-                | Self::Folder { .. }
+                | Self::CreateAccount { .. }
+                | Self::CreateDirectory { .. }
                 | Self::Configure { .. }
         );
         self.component().filter(|_| !only_files)
     }
 
-    /// The word for it.
+    /// The name used in logs.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Preflight { .. } => "preflight",
             Self::Fetch { .. } => "fetch",
             Self::Unpack { .. } => "unpack",
-            Self::Account { .. } => "account",
-            Self::Folder { .. } => "folder",
+            Self::CreateAccount { .. } => "create-account",
+            Self::CreateDirectory { .. } => "create-directory",
             Self::Configure { .. } => "configure",
             Self::AuthorizeKeys => "authorize-keys",
-            Self::Equip { .. } => "equip",
+            Self::InstallCredentials { .. } => "install-credentials",
             Self::Activate { .. } => "activate",
             Self::Reload { .. } => "reload",
             Self::Start { .. } => "start",
@@ -399,41 +404,43 @@ impl Action {
             Self::Restore { .. } => "restore",
             Self::Leave { .. } => "leave",
             Self::Join { .. } => "join",
-            Self::Ask { .. } => "ask",
-            Self::Seat { .. } => "seat",
-            Self::Collect { .. } => "collect",
+            Self::SetAvailability { .. } => "set-availability",
+            Self::ChangeMembers { .. } => "change-members",
+            Self::CollectGarbage { .. } => "collect-garbage",
         }
     }
 }
 
-/// An action that failed, or that did not yet make its component healthy.
+/// An action that failed, or that has not made its component healthy yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// What was tried.
+    /// The attempted action.
     pub action: Action,
-    /// How often.
+    /// The number of attempts.
     pub count: u32,
-    /// When the last try ended.
+    /// When the last attempt ended.
     pub last: Timestamp,
-    /// Why it failed, in a line; `None` if it did not.
+    /// The error of the last attempt; `None` if it succeeded.
     pub error: Option<String>,
 }
 
 /// Milliseconds to wait after the `count`-th try of `action`.
 pub fn backoff(action: &Action, count: u32) -> u64 {
-    let most = match action {
+    let max_ms = match action {
         Action::Start { .. } | Action::Restart { .. } | Action::ReloadUnit { .. } => 30_000,
-        Action::Join { .. } | Action::Leave { .. } | Action::Fetch { .. } | Action::Seat { .. } => 3_000,
-        Action::Preflight { .. } => PREFLIGHT_AGAIN_MS,
-        // A node whose workload does not end asks again and again.
-        Action::Ask { .. } => return (2_000_u64 << count.saturating_sub(1).min(16)).min(16_000),
+        Action::Join { .. } | Action::Leave { .. } | Action::Fetch { .. } | Action::ChangeMembers { .. } => {
+            3_000
+        }
+        Action::Preflight { .. } => PREFLIGHT_RETRY_MS,
+        // A draining node repeats this request until its tasks have ended.
+        Action::SetAvailability { .. } => return (2_000_u64 << count.saturating_sub(1).min(16)).min(16_000),
         _ => 10_000,
     };
-    let first = if matches!(action, Action::Preflight { .. }) { 1000_u64 } else { 200 };
-    (first << count.saturating_sub(1).min(16)).min(most)
+    let initial_ms = if matches!(action, Action::Preflight { .. }) { 1000_u64 } else { 200 };
+    (initial_ms << count.saturating_sub(1).min(16)).min(max_ms)
 }
 
-/// The name of the store folder of a component's blob.
+/// The name of the directory into which a component's bundle is unpacked.
 pub fn store_name(component: &ComponentName, blob: &Blob) -> String {
     format!("{component}-{}", blob.digest.short())
 }
@@ -446,34 +453,34 @@ pub fn config_name(component: &ComponentManifest) -> Option<String> {
     Some(format!("{}-{}", component.name, component.config_digest().short()))
 }
 
-/// What the set of a manifest refers to.
-pub fn desired_set(manifest: &Manifest) -> SetFacts {
+/// The directories that the manifest's release links to.
+pub fn desired_release(manifest: &Manifest) -> ReleaseFacts {
     let components = || manifest.components.iter();
-    SetFacts {
+    ReleaseFacts {
         stores: components().filter_map(|c| Some(store_name(&c.name, c.bundle.as_ref()?))).collect(),
         configs: components().filter_map(|c| config_name(c)).collect(),
     }
 }
 
-/// The digest of what a manifest's set links to.
-pub fn set_digest(manifest: &Manifest) -> Digest {
+/// The digest of the links in the manifest's release.
+pub fn release_digest(manifest: &Manifest) -> Digest {
     let links: Vec<_> = manifest
         .components
         .iter()
         .map(|c| (&c.name, c.bundle.as_ref().map(|b| store_name(&c.name, b)), config_name(c)))
         .collect();
-    Digest::of(&serde_json::to_vec(&links).expect("links are plain data"))
+    Digest::of(&serde_json::to_vec(&links).expect("links serialize to JSON"))
 }
 
-/// The name of a manifest's set: its generation and what it links to.
-pub fn set_name(manifest: &Manifest) -> String {
-    format!("{}-{}", manifest.generation, set_digest(manifest).short())
+/// The name of the manifest's release: its generation and the digest of its links.
+pub fn release_name(manifest: &Manifest) -> String {
+    format!("{}-{}", manifest.generation, release_digest(manifest).short())
 }
 
 /// The digest of all unit files of a manifest.
 pub fn units_digest(manifest: &Manifest) -> Digest {
     let units: Vec<_> = manifest.components.iter().map(|c| (&c.name, c.unit_digest())).collect();
-    Digest::of(&serde_json::to_vec(&units).expect("units are plain data"))
+    Digest::of(&serde_json::to_vec(&units).expect("unit digests serialize to JSON"))
 }
 
 #[cfg(test)]
@@ -489,12 +496,16 @@ mod tests {
         let start = Action::Start { component: etcd(), process: digest.clone() };
         let other = Action::Start { component: docker(), process: digest.clone() };
         let join = Action::Join { component: etcd() };
-        let account = Action::Account { component: etcd(), account: "etcd".into() };
-        let activate = Action::Activate { set: "1-x".into() };
+        let account = Action::CreateAccount { component: etcd(), account: "etcd".into() };
+        let activate = Action::Activate { release: "1-x".into() };
         let reload = Action::Reload { units: digest };
         let none = BTreeSet::new;
-        let collect =
-            Action::Collect { stores: none(), configs: none(), sets: none(), blobs: BTreeSet::new() };
+        let collect = Action::CollectGarbage {
+            stores: none(),
+            configs: none(),
+            releases: none(),
+            blobs: BTreeSet::new(),
+        };
         assert!(exclude(&start, &start) && exclude(&start, &join) && exclude(&activate, &reload));
         assert!(!exclude(&start, &other) && !exclude(&start, &activate) && !exclude(&account, &start));
         for action in [&start, &account, &activate, &join] {

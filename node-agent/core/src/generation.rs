@@ -5,21 +5,20 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use castrum_model::manifest::{Manifest, SignedManifest};
-use castrum_model::planted;
-use castrum_model::wire::Published;
+use castrum_model::wire::ManifestVersion;
 
 /// A manifest in the form in which it is delivered and stored: signed on a real node, plain in the simulator.
 pub trait Envelope: Debug + Clone + PartialEq {
     /// The generation and content digest, which are known even if the manifest cannot be parsed.
-    fn version(&self) -> Published;
+    fn version(&self) -> ManifestVersion;
 
     /// The manifest, without any signature check; `None` if it cannot be parsed.
     fn contents(&self) -> Option<Arc<Manifest>>;
 }
 
 impl Envelope for SignedManifest {
-    fn version(&self) -> Published {
-        Published { generation: self.generation, content: self.content.clone() }
+    fn version(&self) -> ManifestVersion {
+        ManifestVersion { generation: self.generation, content: self.content.clone() }
     }
 
     fn contents(&self) -> Option<Arc<Manifest>> {
@@ -28,8 +27,8 @@ impl Envelope for SignedManifest {
 }
 
 impl Envelope for Arc<Manifest> {
-    fn version(&self) -> Published {
-        Published { generation: self.generation, content: self.content.clone() }
+    fn version(&self) -> ManifestVersion {
+        ManifestVersion { generation: self.generation, content: self.content.clone() }
     }
 
     fn contents(&self) -> Option<Arc<Manifest>> {
@@ -43,7 +42,7 @@ pub enum Offer {
     /// It has a higher generation.
     Newer,
     /// It is the same manifest.
-    Held,
+    Same,
     /// It has a lower generation.
     Older,
     /// It has the same generation and different content.
@@ -51,11 +50,11 @@ pub enum Offer {
 }
 
 /// Compares an offered manifest to the stored one.
-pub fn judge_offer(held: &Published, offered: &Published) -> Offer {
-    match offered.generation.cmp(&held.generation) {
-        Ordering::Less if !planted!(OlderTaken) => Offer::Older,
-        Ordering::Equal if offered.content == held.content => Offer::Held,
+pub fn compare_offer(stored: &ManifestVersion, offered: &ManifestVersion) -> Offer {
+    match offered.generation.cmp(&stored.generation) {
+        Ordering::Less => Offer::Older,
+        Ordering::Equal if offered.content == stored.content => Offer::Same,
         Ordering::Equal => Offer::OtherContent,
-        Ordering::Less | Ordering::Greater => Offer::Newer,
+        Ordering::Greater => Offer::Newer,
     }
 }

@@ -1,20 +1,22 @@
-//! The node agent's state machine. It does no I/O and reads no clock, so the daemon and the simulator run the same code.
+//! The node agent's state machine. It does no I/O and reads no clock, so the daemon and the simulator run the
+//! same code.
 //!
-//! [`NodeMachine`] accepts manifests, bakes changes, rolls them back, tracks actions and builds the node's status. Its
-//! [`NodeState`] survives a restart of the agent.
+//! [`NodeMachine`] accepts manifests, bakes changes, rolls them back, tracks actions and builds the node's
+//! status. Its [`NodeState`] survives a restart of the agent.
 //!
-//! In each round the machine calls [`decide`], a pure function from the manifest and the [`NodeFacts`] to the [`Action`]s that are
-//! due and the phase of each component:
+//! In each round the machine calls [`decide`], a pure function from the manifest and the [`NodeFacts`] to the
+//! [`Action`]s that are due and the phase of each component:
 //!
 //! ```text
-//!            Fetch   Unpack, Account, Folder, Configure     Activate, Reload     Start, Restart      Join
+//!            Fetch   Unpack, Create*, Configure     Activate, Reload     Start, Restart      Join
 //! (absent) ───────▶ fetching ───────▶ preparing ───────▶ waiting ───────▶ starting ───────▶ joining ───────▶ settling ─▶ healthy
 //!                                                        (for `requires`)     ▲                                 ▲            │
 //!                                                                             └───────── unit failed ───────────┴─ failing ◀─┘
 //! ```
 //!
-//! A node without components runs `Preflight` first, and installs nothing until that passes. A running process is restarted
-//! only if its inputs changed or its data is restored. A process that can reload its changed files is reloaded instead.
+//! A node without components runs `Preflight` first, and installs nothing until that passes. A running
+//! process is restarted only if its inputs changed or its data is restored. A process that can reload its
+//! changed files is reloaded instead.
 
 mod bake;
 mod batch_rollback;
@@ -31,14 +33,14 @@ mod status;
 mod tests;
 
 pub use bake::BakeOutcome;
-pub use decide::{Decision, Progress, decide, holds};
+pub use decide::{ComponentProgress, Decision, decide, preflight_blocks_install};
 pub use effects::apply_to_files;
 pub use facts::{
-    Action, Attempt, HeldFacts, NodeFacts, Restored, SetFacts, UnitFacts, UnitSnapshot, UnitState,
-    config_name, desired_set, set_name, store_name,
+    Action, Attempt, CompletedRestore, ComponentFacts, NodeFacts, ReleaseFacts, UnitFacts, UnitSnapshot,
+    UnitState, config_name, desired_release, release_name, store_name,
 };
-pub use generation::{Envelope, Offer, judge_offer};
+pub use generation::{Envelope, Offer, compare_offer};
 pub use machine::{Backend, ComponentObservation, NodeMachine, Now, Observation, Rejection, Round};
-pub use self_update::{AgentDue, agent_due};
+pub use self_update::{AgentUpdate, check_agent_update};
 pub use state::{ComponentState, NodeState, STATE_FORMAT, StartIntent};
 pub use status::{initial_status, resume_status, update_status};

@@ -25,10 +25,10 @@ use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::{CheckResult, NodeStatus, Phase};
 
 use crate::bake::{Bake, BakeOutcome};
-use crate::batch_rollback::recalled;
+use crate::batch_rollback::apply_batch_rollback;
 use crate::crash_loop::Crashes;
-use crate::decide::{Decision, decide, runs};
-use crate::facts::{Action, Attempt, HeldFacts, NodeFacts, UnitFacts, UnitSnapshot};
+use crate::decide::{Decision, decide, is_running_current};
+use crate::facts::{Action, Attempt, ComponentFacts, NodeFacts, UnitFacts, UnitSnapshot};
 use crate::generation::Envelope;
 use crate::state::{ComponentState, NodeState};
 
@@ -127,10 +127,10 @@ pub struct NodeMachine<B: Backend> {
     state: NodeState<B::Envelope>,
     /// `state.manifest`, parsed and with any batch rollback applied. `None` if it is untrusted or cannot be parsed.
     accepted: Option<Arc<Manifest>>,
-    /// `state.before`, parsed.
-    before: Option<Arc<Manifest>>,
-    /// `state.former`, parsed.
-    former: Option<Arc<Manifest>>,
+    /// `state.last_good`, parsed.
+    last_good: Option<Arc<Manifest>>,
+    /// `state.pre_batch`, parsed.
+    pre_batch: Option<Arc<Manifest>>,
     /// A manifest that could not be saved, and when to retry. No peer sends it a second time.
     unsaved: Option<(B::Envelope, Timestamp)>,
     bake: Option<Bake>,
@@ -144,14 +144,15 @@ impl<B: Backend> NodeMachine<B> {
     /// Loads a saved state. Call [`Self::start`] before the first round.
     pub fn new(backend: B, state: NodeState<B::Envelope>) -> Self {
         // These two were verified when they were accepted, possibly with a key that has been rotated since.
-        let [before, former] = [&state.before, &state.former].map(|stored| stored.as_ref()?.contents());
+        let [last_good, pre_batch] =
+            [&state.last_good, &state.pre_batch].map(|stored| stored.as_ref()?.contents());
         let accepted = state.manifest.as_ref().and_then(|stored| backend.verify(stored).ok());
         Self {
-            accepted: accepted.map(|manifest| recalled(manifest, former.as_deref())),
+            accepted: accepted.map(|manifest| apply_batch_rollback(manifest, pre_batch.as_deref())),
             backend,
             state,
-            before,
-            former,
+            last_good,
+            pre_batch,
             unsaved: None,
             bake: None,
             running: BTreeSet::new(),
@@ -179,8 +180,8 @@ impl<B: Backend> NodeMachine<B> {
 
     /// The components that are installed, or that the manifest names.
     pub fn watched_components(&self) -> BTreeSet<ComponentName> {
-        let wanted = self.manifest().into_iter().flat_map(|manifest| &manifest.components);
-        self.state.components.keys().chain(wanted.map(|component| &component.name)).cloned().collect()
+        let desired = self.manifest().into_iter().flat_map(|manifest| &manifest.components);
+        self.state.components.keys().chain(desired.map(|component| &component.name)).cloned().collect()
     }
 
     /// Decides what is due, records which components are healthy, and evaluates the change that is baking.
@@ -198,12 +199,12 @@ impl<B: Backend> NodeMachine<B> {
         self.record_healthy(&manifest, &decision)?;
 
         let bake = self.baking().zip(self.bake.as_mut());
-        let bake =
-            bake.map(|((before, next), bake)| bake.judge(&before, &next, &facts, &decision, now.monotonic));
+        let bake = bake
+            .map(|((before, next), bake)| bake.evaluate(&before, &next, &facts, &decision, now.monotonic));
         let mut next_evaluation = None;
         match &bake {
-            Some(BakeOutcome::GoesOn(until)) => next_evaluation = Some(*until),
-            Some(BakeOutcome::Passed | BakeOutcome::Stays(_)) => self.end_bake()?,
+            Some(BakeOutcome::Pending(until)) => next_evaluation = Some(*until),
+            Some(BakeOutcome::Passed | BakeOutcome::FailedIrreversibly(_)) => self.end_bake()?,
             Some(BakeOutcome::Failed(reason)) if !reading_logs => {
                 self.roll_back(reason.clone(), now.wall)?;
                 return Ok(None);
@@ -223,7 +224,7 @@ impl<B: Backend> NodeMachine<B> {
     pub fn runs_checks(&self, round: &Round, component: &ComponentManifest) -> bool {
         let name = &component.name;
         let phase = round.decision.phases.get(name).map(|progress| progress.phase);
-        let is_up = |held: &HeldFacts| component.unit.is_none() || runs(component, held);
+        let is_up = |state: &ComponentFacts| component.unit.is_none() || is_running_current(component, state);
         matches!(phase, Some(Phase::Settling | Phase::Healthy | Phase::Failing))
             && !self.is_starting(name)
             && round.facts.components.get(name).is_some_and(is_up)
@@ -243,32 +244,32 @@ impl<B: Backend> NodeMachine<B> {
         let mut components = BTreeMap::new();
         for (name, state) in &self.state.components {
             let observed = observed.entry(name.clone()).or_default();
-            let held = HeldFacts {
+            let facts = ComponentFacts {
                 wave: state.wave,
                 unit: UnitFacts {
                     state: observed.unit.state,
                     restarts: observed.unit.restarts,
                     since: observed.unit.since_boot,
                     started_with: state.started.clone(),
-                    fixed: state.fixed.clone(),
+                    restart_digest: state.restart_digest.clone(),
                 },
                 member: state.member,
-                founding: state.founding,
+                epoch: state.epoch,
                 joining: state.joining,
-                asked: state.asked,
+                availability_request: state.availability_request,
                 workload: observed.workload,
-                settled: state.settled.clone(),
+                healthy_with: state.healthy_with.clone(),
                 restored: state.restored.clone(),
-                seated: state.seated,
+                last_member_operation: state.last_member_operation,
                 checks: std::mem::take(&mut observed.checks),
             };
-            components.insert(name.clone(), held);
+            components.insert(name.clone(), facts);
         }
         NodeFacts {
             units_loaded: self.state.units_loaded.clone(),
             components,
             preflight: self.state.preflight.clone(),
-            on_probation: self.bake.is_some(),
+            baking: self.bake.is_some(),
             attempts: self.attempts.values().cloned().collect(),
             ..files
         }
@@ -282,7 +283,8 @@ impl<B: Backend> NodeMachine<B> {
             }
             self.attempts.retain(|action, _| action.component() != Some(&component.name));
             self.update_component(&component.name, |state| {
-                (state.settled, state.fixed) = (Some(component.process_digest()), component.fixed_digest());
+                (state.healthy_with, state.restart_digest) =
+                    (Some(component.process_digest()), component.restart_digest());
             })?;
         }
         Ok(())

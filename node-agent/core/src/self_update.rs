@@ -1,30 +1,34 @@
 //! Decides whether the agent replaces itself with the one that the manifest names.
 //!
-//! Only the head of the manifest is used, because the rest may be in a format that only the new agent can parse.
+//! Only the manifest header is used, because the rest may be in a format that only the new agent can parse.
 
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
-use castrum_model::status::GivenUp;
+use castrum_model::status::FailedAgentUpdate;
 
-/// What a node does about its own agent.
+/// Whether the agent needs to update itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AgentDue<'a> {
-    /// It runs the one that it shall.
-    Settled,
-    /// It runs another, and is to be succeeded by this one.
-    Succession(&'a Blob),
-    /// The one that it shall run was given up here: the one that runs goes on.
-    Resigned(&'a GivenUp),
+pub enum AgentUpdate<'a> {
+    /// The desired agent is already running.
+    UpToDate,
+    /// The running agent should replace itself with this binary.
+    Required(&'a Blob),
+    /// The update to the desired agent has already failed, so the running agent continues.
+    Failed(&'a FailedAgentUpdate),
 }
 
-/// Decides whether a node that runs the agent `running` is to replace it by `wanted`.
-pub fn agent_due<'a>(wanted: &'a Blob, running: &Digest, given_up: Option<&'a GivenUp>) -> AgentDue<'a> {
-    if wanted.digest == *running {
-        return AgentDue::Settled;
+/// Decides whether the agent binary `running` should be replaced with `desired`.
+pub fn check_agent_update<'a>(
+    desired: &'a Blob,
+    running: &Digest,
+    failed_update: Option<&'a FailedAgentUpdate>,
+) -> AgentUpdate<'a> {
+    if desired.digest == *running {
+        return AgentUpdate::UpToDate;
     }
-    match given_up.filter(|given_up| given_up.agent == wanted.digest) {
-        Some(given_up) => AgentDue::Resigned(given_up),
-        None => AgentDue::Succession(wanted),
+    match failed_update.filter(|failed_update| failed_update.agent == desired.digest) {
+        Some(failed_update) => AgentUpdate::Failed(failed_update),
+        None => AgentUpdate::Required(desired),
     }
 }
 
@@ -33,14 +37,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_given_up_is_not_tried_again_until_another_is_wanted() {
+    fn failed_agent_update_is_not_retried_until_the_desired_agent_changes() {
         let blob = |text: &str| Blob { digest: Digest::of(text.as_bytes()), size: 1 };
         let (first, second, third) = (blob("1"), blob("2"), blob("3"));
-        let given_up = GivenUp { agent: second.digest.clone(), reason: "it did not come up".to_owned() };
-        assert_eq!(agent_due(&first, &first.digest, None), AgentDue::Settled);
-        assert_eq!(agent_due(&first, &first.digest, Some(&given_up)), AgentDue::Settled);
-        assert_eq!(agent_due(&second, &first.digest, None), AgentDue::Succession(&second));
-        assert_eq!(agent_due(&second, &first.digest, Some(&given_up)), AgentDue::Resigned(&given_up));
-        assert_eq!(agent_due(&third, &first.digest, Some(&given_up)), AgentDue::Succession(&third));
+        let failed_update =
+            FailedAgentUpdate { agent: second.digest.clone(), reason: "it did not come up".to_owned() };
+        assert_eq!(check_agent_update(&first, &first.digest, None), AgentUpdate::UpToDate);
+        assert_eq!(check_agent_update(&first, &first.digest, Some(&failed_update)), AgentUpdate::UpToDate);
+        assert_eq!(check_agent_update(&second, &first.digest, None), AgentUpdate::Required(&second));
+        assert_eq!(
+            check_agent_update(&second, &first.digest, Some(&failed_update)),
+            AgentUpdate::Failed(&failed_update)
+        );
+        assert_eq!(
+            check_agent_update(&third, &first.digest, Some(&failed_update)),
+            AgentUpdate::Required(&third)
+        );
     }
 }

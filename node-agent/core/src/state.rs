@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::availability::Asked;
+use castrum_model::availability::AvailabilityRequest;
 use castrum_model::names::{ComponentName, Digest};
-use castrum_model::preflight::Report;
-use castrum_model::status::FellBack;
+use castrum_model::preflight::PreflightReport;
+use castrum_model::status::RolledBack;
 use serde::{Deserialize, Serialize};
 
-use crate::facts::{Restored, UnitSnapshot, UnitState};
+use crate::facts::{CompletedRestore, UnitSnapshot, UnitState};
 
 /// The version of the serialized [`NodeState`].
 pub const STATE_FORMAT: u32 = 1;
@@ -25,18 +25,18 @@ pub struct NodeState<E> {
     pub manifest: Option<E>,
     /// The last good manifest. It is kept while the accepted one bakes, and after that one was rolled back.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub before: Option<E>,
+    pub last_good: Option<E>,
     /// The rollback of the accepted manifest, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub fell_back: Option<FellBack>,
+    pub rolled_back: Option<RolledBack>,
     /// The last good manifest before a change that came in a batch. It is kept for a batch rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub former: Option<E>,
+    pub pre_batch: Option<E>,
     /// The digest of the unit files that systemd last loaded.
     pub units_loaded: Option<Digest>,
     /// The last preflight report.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub preflight: Option<Report>,
+    pub preflight: Option<PreflightReport>,
     /// The installed components.
     pub components: BTreeMap<ComponentName, ComponentState>,
 }
@@ -46,9 +46,9 @@ impl<E> Default for NodeState<E> {
         Self {
             format_version: STATE_FORMAT,
             manifest: None,
-            before: None,
-            fell_back: None,
-            former: None,
+            last_good: None,
+            rolled_back: None,
+            pre_batch: None,
             units_loaded: None,
             preflight: None,
             components: BTreeMap::new(),
@@ -67,32 +67,32 @@ pub struct ComponentState {
     pub started: Option<Digest>,
     /// The digest of the inputs that only a restart changes. It is set once the process is healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub fixed: Option<Digest>,
+    pub restart_digest: Option<Digest>,
     /// A start whose outcome is not known yet.
     pub intent: Option<StartIntent>,
     /// Whether the node is a member of the component's cluster.
     pub member: bool,
     /// The epoch of that membership.
     #[serde(default)]
-    pub founding: u64,
+    pub epoch: u64,
     /// The epoch of a join or restore that began and is not known to have succeeded. The node may be a member already.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub joining: Option<u64>,
     /// The last request to cordon, drain or uncordon the node.
     #[serde(default)]
-    pub asked: Asked,
+    pub availability_request: AvailabilityRequest,
     /// The process digest with which it was last healthy.
-    pub settled: Option<Digest>,
+    pub healthy_with: Option<Digest>,
     /// The last restore of its data.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub restored: Option<Restored>,
+    pub restored: Option<CompletedRestore>,
     /// The serial number of the last member change that this node made.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub seated: Option<u64>,
+    pub last_member_operation: Option<u64>,
 }
 
-/// A start, recorded before systemd is asked for it. If the agent dies, its successor tells from the unit's invocation ID whether
-/// the start happened.
+/// A start, recorded before it is requested from systemd. If the agent dies, the next agent process uses the
+/// unit's invocation ID to determine whether the start happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartIntent {
     /// The process digest to start with.
@@ -102,7 +102,7 @@ pub struct StartIntent {
 }
 
 impl ComponentState {
-    /// Tells from the unit's current state whether the intended start happened.
+    /// Determines from the unit's current state whether the intended start happened.
     pub(crate) fn resolve_intent(&mut self, unit: &UnitSnapshot) {
         // While the old process is exiting, the start may still follow.
         if unit.state == UnitState::Deactivating {
@@ -115,14 +115,15 @@ impl ComponentState {
     }
 
     pub(crate) fn record_start(&mut self, process: Digest) {
-        (self.started, self.fixed, self.intent) = (Some(process), None, None);
+        (self.started, self.restart_digest, self.intent) = (Some(process), None, None);
     }
 
     /// The node joined the epoch that the action began with, even if the manifest has changed since. Availability requests were
     /// about the previous member, and no longer apply.
     pub(crate) fn record_join(&mut self) {
-        let founding = self.joining.take().unwrap_or(self.founding);
-        (self.member, self.founding, self.asked) = (true, founding, Asked::Nothing);
+        let epoch = self.joining.take().unwrap_or(self.epoch);
+        (self.member, self.epoch, self.availability_request) =
+            (true, epoch, AvailabilityRequest::NotRequested);
     }
 }
 
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_intended_start_is_told_by_the_invocation() {
+    fn invocation_id_shows_whether_an_intended_start_happened() {
         let process = Digest::of(b"new");
         let unit = |state, invocation: Option<&str>| UnitSnapshot {
             state,
@@ -144,7 +145,11 @@ mod tests {
             entry.resolve_intent(now);
             (entry.started.is_some(), entry.intent.is_some())
         };
-        assert_eq!(started(None, &unit(UnitState::Inactive, None)), (false, false), "never asked for");
+        assert_eq!(
+            started(None, &unit(UnitState::Inactive, None)),
+            (false, false),
+            "the start was never requested"
+        );
         assert_eq!(started(None, &unit(UnitState::Active, Some("a"))), (true, false));
         assert_eq!(
             started(Some("a"), &unit(UnitState::Active, Some("a"))),
@@ -155,7 +160,7 @@ mod tests {
         assert_eq!(
             started(Some("a"), &unit(UnitState::Deactivating, Some("a"))),
             (false, true),
-            "still to come"
+            "the start may still follow"
         );
     }
 }

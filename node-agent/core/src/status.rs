@@ -20,7 +20,7 @@ pub fn initial_status(
         incarnation,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         agent: None,
-        given_up: None,
+        failed_agent_update: None,
         boot_id,
         sequence: 0,
         started_at: now,
@@ -32,8 +32,8 @@ pub fn initial_status(
         certificates: BTreeMap::new(),
         preflight: None,
         credentials: None,
-        fell_back: None,
-        way_back: None,
+        rolled_back: None,
+        rollback_target: None,
         availability: None,
         problem: None,
         problem_since: None,
@@ -51,8 +51,8 @@ pub fn resume_status(initial: NodeStatus, last: Option<NodeStatus>) -> NodeStatu
         Some(last) => NodeStatus {
             generation: last.generation,
             content: last.content,
-            fell_back: last.fell_back,
-            way_back: last.way_back,
+            rolled_back: last.rolled_back,
+            rollback_target: last.rollback_target,
             components: last.components,
             preflight: last.preflight,
             availability: last.availability,
@@ -71,7 +71,7 @@ pub fn update_status(
     change: impl FnOnce(&mut NodeStatus),
 ) -> bool {
     let mut before = status.clone();
-    // The first status of a process is always reported, because the installer may be waiting for it.
+    // The first status of a process is always reported, because the CLI may be waiting for it.
     let is_first = before.sequence == 0;
     change(status);
     status.problem_since = problem.as_ref().map(|_| before.problem_since.unwrap_or(now));

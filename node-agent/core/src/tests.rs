@@ -1,16 +1,17 @@
-//! Decisions are held to their promises: by a few stories, and over random lives of a node.
+//! Tests of `decide` in typical scenarios, and helpers for the other test modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_model::manifest::{
-    Assertion, Blob, Check, ComponentManifest, FolderManifest, Manifest, MembershipManifest, RestoreManifest,
+    Assertion, Blob, Check, ComponentManifest, DirectoryManifest, Manifest, MembershipManifest,
+    RestoreManifest,
 };
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 use castrum_model::status::{CheckResult, Phase, Verdict};
 
 use super::*;
-use crate::bake::{Bake, changed, is_tried};
+use crate::bake::{Bake, changed_components, should_bake};
 use crate::effects::model::{apply, begin};
 
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -28,23 +29,23 @@ fn component(text: &str, wave: u32, requires: &[&str], version: u32) -> Componen
         requires: requires.iter().map(|r| name(r)).collect(),
         bundle: Some(Blob { digest, size: 10 }),
         account: Some(text.to_owned()),
-        folders: vec![FolderManifest {
+        directories: vec![DirectoryManifest {
             path: format!("/var/lib/{text}"),
             owner: text.to_owned(),
             mode: 0o750,
         }],
         config: BTreeMap::from([("a.conf".to_owned(), format!("version = {version}"))]),
         reload: std::collections::BTreeSet::new(),
-        first: std::collections::BTreeMap::new(),
+        bootstrap_config: std::collections::BTreeMap::new(),
         unit: Some(format!("[Service]\nExecStart=/opt/castrum/active/{text}/store/run\n")),
         membership: None,
-        facts: BTreeMap::new(),
+        outputs: BTreeMap::new(),
         checks: vec![check("answers", 10)],
         restore: None,
         availability: None,
         credentials: None,
         digest: Digest::of(b""),
-        digests: castrum_model::manifest::Digests::default(),
+        digests: castrum_model::manifest::DigestCache::default(),
     }
 }
 
@@ -54,14 +55,14 @@ fn check(text: &str, every: u32) -> Check {
         assert: Assertion::Tcp("127.0.0.1:1".to_owned()),
         every,
         timeout: 5,
-        for_changes: false,
+        upgrade_gate: false,
     }
 }
 
-fn membership(founding: u64) -> MembershipManifest {
+fn membership(epoch: u64) -> MembershipManifest {
     let member = Assertion::Tcp("127.0.0.1:1".to_owned());
     let (calls, leave, ports) = (Vec::new(), Vec::new(), BTreeSet::new());
-    MembershipManifest { member, calls, facts_from: None, founding, leave, ports }
+    MembershipManifest { member, calls, outputs_from: None, epoch, leave, ports }
 }
 
 fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> Manifest {
@@ -76,12 +77,12 @@ fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> 
         agent: Blob { digest: Digest::of(b"agent"), size: 1 },
         masters: Vec::new(),
         preflight: None,
-        orders: std::collections::BTreeMap::new(),
-        recall: std::collections::BTreeMap::new(),
+        member_operations: std::collections::BTreeMap::new(),
+        batch_rollback: std::collections::BTreeMap::new(),
         incarnation: None,
-        excused: BTreeSet::new(),
+        failed_peers: BTreeSet::new(),
         authorized_keys: Vec::new(),
-        probation: None,
+        bake: None,
         availability: castrum_model::availability::Availability::Active,
         credentials: None,
         components: components.into_iter().map(Arc::new).collect(),
@@ -93,32 +94,32 @@ fn pair(generation: u64) -> Manifest {
 }
 
 fn ok() -> CheckResult {
-    CheckResult { verdict: Verdict::Ok, since: NOW, at: NOW, seen: "open".to_owned(), leads: false }
+    CheckResult { verdict: Verdict::Ok, since: NOW, at: NOW, output: "open".to_owned(), is_leader: false }
 }
 
-/// Gives every running process the results that a healthy one has, and remembers who was healthy.
+/// Makes the checks of every running process pass, and records the healthy components.
 fn let_checks_pass(manifest: &Manifest, facts: &mut NodeFacts) {
     for component in &manifest.components {
-        let Some(held) = facts.components.get_mut(&component.name) else { continue };
-        if component.unit.is_none() || held.unit.state == UnitState::Active {
-            held.checks = component.checks.iter().map(|c| (c.name.clone(), ok())).collect();
+        let Some(state) = facts.components.get_mut(&component.name) else { continue };
+        if component.unit.is_none() || state.unit.state == UnitState::Active {
+            state.checks = component.checks.iter().map(|c| (c.name.clone(), ok())).collect();
         }
     }
-    note_settled(manifest, facts);
+    record_healthy(manifest, facts);
 }
 
-fn note_settled(manifest: &Manifest, facts: &mut NodeFacts) {
+fn record_healthy(manifest: &Manifest, facts: &mut NodeFacts) {
     for (name, progress) in decide(manifest, facts, NOW).phases {
         let component = manifest.components.iter().find(|c| c.name == name);
         if let (Phase::Healthy, Some(component)) = (progress.phase, component) {
-            facts.components.get_mut(&name).expect("a healthy component is held").settled =
+            facts.components.get_mut(&name).expect("a healthy component is installed").healthy_with =
                 Some(component.process_digest());
             facts.attempts.retain(|attempt| attempt.action.component() != Some(&name));
         }
     }
 }
 
-/// Every action succeeds and every check passes, until nothing is due. The actions, round by round.
+/// Lets every action succeed and every check pass until no action is due. Returns the actions of each round.
 fn converge(manifest: &Manifest, facts: &mut NodeFacts) -> Vec<Vec<Action>> {
     facts.attempts.clear();
     let mut rounds = Vec::new();
@@ -134,15 +135,15 @@ fn converge(manifest: &Manifest, facts: &mut NodeFacts) -> Vec<Vec<Action>> {
         }
         rounds.push(decision.actions);
     }
-    panic!("no end after 40 rounds: {rounds:#?}");
+    panic!("no convergence after 40 rounds: {rounds:#?}");
 }
 
-fn words(rounds: &[Vec<Action>]) -> Vec<String> {
-    let word = |a: &Action| match a.component() {
+fn describe(rounds: &[Vec<Action>]) -> Vec<String> {
+    let describe_action = |a: &Action| match a.component() {
         Some(component) => format!("{} {component}", a.as_str()),
         None => a.as_str().to_owned(),
     };
-    rounds.iter().map(|round| round.iter().map(word).collect::<Vec<_>>().join(", ")).collect()
+    rounds.iter().map(|round| round.iter().map(describe_action).collect::<Vec<_>>().join(", ")).collect()
 }
 
 fn phase(decision: &Decision, text: &str) -> Phase {
@@ -150,14 +151,14 @@ fn phase(decision: &Decision, text: &str) -> Phase {
 }
 
 #[test]
-fn an_empty_node_is_filled_in_boot_order() {
+fn components_are_installed_in_boot_order() {
     let mut facts = NodeFacts::default();
     let rounds = converge(&pair(1), &mut facts);
     assert_eq!(
-        words(&rounds),
+        describe(&rounds),
         [
-            "fetch base, configure base, account base, fetch top, configure top, account top",
-            "unpack base, folder base, unpack top, folder top",
+            "fetch base, configure base, create-account base, fetch top, configure top, create-account top",
+            "unpack base, create-directory base, unpack top, create-directory top",
             "activate",
             "reload",
             "start base",
@@ -174,7 +175,7 @@ fn a_converged_node_is_left_alone() {
     assert!(decision.actions.is_empty() && decision.wake_at.is_none(), "{decision:?}");
     assert!(decision.phases.values().all(|p| p.phase == Phase::Healthy && p.note.is_none()), "{decision:?}");
     assert_eq!(
-        words(&converge(&pair(2), &mut facts)),
+        describe(&converge(&pair(2), &mut facts)),
         Vec::<String>::new(),
         "a generation alone changes nothing"
     );
@@ -187,8 +188,8 @@ fn only_the_changed_process_is_restarted() {
     let changed =
         manifest(Role::Agent, 2, vec![component("base", 1, &[], 1), component("top", 2, &["base"], 2)]);
     assert_eq!(
-        words(&converge(&changed, &mut facts)),
-        ["fetch top, configure top", "unpack top", "activate", "restart top", "collect"]
+        describe(&converge(&changed, &mut facts)),
+        ["fetch top, configure top", "unpack top", "activate", "restart top", "collect-garbage"]
     );
 }
 
@@ -208,14 +209,14 @@ fn a_removed_component_is_stopped_in_reverse_order_and_forgotten() {
     let _ = converge(&pair(1), &mut facts);
     let rounds = converge(&manifest(Role::Agent, 2, Vec::new()), &mut facts);
     assert_eq!(
-        words(&rounds),
-        ["stop top", "forget top", "stop base", "forget base", "activate", "reload", "collect"]
+        describe(&rounds),
+        ["stop top", "forget top", "stop base", "forget base", "activate", "reload", "collect-garbage"]
     );
-    let Some(Action::Collect { blobs, .. }) = rounds.last().and_then(|round| round.first()) else {
-        panic!("the last action collects")
+    let Some(Action::CollectGarbage { blobs, .. }) = rounds.last().and_then(|round| round.first()) else {
+        panic!("the last action must be garbage collection")
     };
     assert_eq!(blobs.len(), 2, "an agent keeps no blob that it does not need");
-    assert_eq!(facts.stores.len(), 2, "the set before is kept, so that going back is one switch");
+    assert_eq!(facts.stores.len(), 2, "the previous release is kept for a fast rollback");
 }
 
 #[test]
@@ -228,7 +229,7 @@ fn a_master_keeps_blobs_for_others() {
 }
 
 #[test]
-fn going_back_takes_the_set_that_is_still_there() {
+fn reverting_a_change_reuses_the_previous_release() {
     let mut facts = NodeFacts::default();
     let _ = converge(&pair(1), &mut facts);
     let first = facts.active.clone();
@@ -236,12 +237,12 @@ fn going_back_takes_the_set_that_is_still_there() {
         manifest(Role::Agent, 2, vec![component("base", 1, &[], 1), component("top", 2, &["base"], 2)]);
     let _ = converge(&changed, &mut facts);
     assert_ne!(facts.active, first);
-    assert_eq!(words(&converge(&pair(3), &mut facts)), ["activate", "restart top", "collect"]);
+    assert_eq!(describe(&converge(&pair(3), &mut facts)), ["activate", "restart top", "collect-garbage"]);
     assert_eq!(facts.active, first);
 }
 
 #[test]
-fn a_dependent_waits_and_says_for_what() {
+fn waiting_component_reports_its_unhealthy_dependency() {
     let mut facts = NodeFacts::default();
     let pair = pair(1);
     for _ in 0..5 {
@@ -249,8 +250,8 @@ fn a_dependent_waits_and_says_for_what() {
             apply(&pair, &mut facts, &action);
         }
     }
-    let refused = CheckResult { verdict: Verdict::Critical, seen: "connection refused".to_owned(), ..ok() };
-    let base = facts.components.get_mut(&name("base")).expect("base is held");
+    let refused = CheckResult { verdict: Verdict::Critical, output: "connection refused".to_owned(), ..ok() };
+    let base = facts.components.get_mut(&name("base")).expect("base is installed");
     base.checks.insert("answers".to_owned(), refused);
     let decision = decide(&pair, &facts, NOW);
     assert!(decision.actions.is_empty());
@@ -261,16 +262,16 @@ fn a_dependent_waits_and_says_for_what() {
 }
 
 #[test]
-fn a_failed_unit_is_started_again_later_and_later() {
+fn failed_unit_is_restarted_with_backoff() {
     let mut facts = NodeFacts::default();
     let pair = pair(1);
     let _ = converge(&pair, &mut facts);
     let start = Action::Start { component: name("base"), process: pair.components[0].process_digest() };
-    facts.components.get_mut(&name("base")).expect("held").unit.state = UnitState::Failed;
+    facts.components.get_mut(&name("base")).expect("installed").unit.state = UnitState::Failed;
     let decision = decide(&pair, &facts, NOW);
-    assert_eq!(decision.actions, std::slice::from_ref(&start), "the first time at once");
+    assert_eq!(decision.actions, std::slice::from_ref(&start), "the first restart is immediate");
     assert_eq!(phase(&decision, "base"), Phase::Failing);
-    assert_eq!(phase(&decision, "top"), Phase::Healthy, "what runs on is not pulled down with it");
+    assert_eq!(phase(&decision, "top"), Phase::Healthy, "a running dependent stays healthy");
     facts.attempts.push(Attempt {
         action: start.clone(),
         count: 3,
@@ -284,86 +285,86 @@ fn a_failed_unit_is_started_again_later_and_later() {
 }
 
 #[test]
-fn only_a_check_that_was_run_makes_it_failing() {
+fn component_is_failing_only_after_a_check_has_run() {
     let mut facts = NodeFacts::default();
     let pair = pair(1);
     let _ = converge(&pair, &mut facts);
-    facts.components.get_mut(&name("base")).expect("held").checks.clear();
+    facts.components.get_mut(&name("base")).expect("installed").checks.clear();
     assert_eq!(
         phase(&decide(&pair, &facts, NOW), "base"),
         Phase::Settling,
-        "an agent that came back knows nothing yet"
+        "a restarted agent has no check results yet"
     );
     let unknown = CheckResult { verdict: Verdict::Unknown, ..ok() };
-    facts.components.get_mut(&name("base")).expect("held").checks.insert("answers".to_owned(), unknown);
+    facts.components.get_mut(&name("base")).expect("installed").checks.insert("answers".to_owned(), unknown);
     assert_eq!(phase(&decide(&pair, &facts, NOW), "base"), Phase::Failing);
 }
 
 #[test]
-fn what_comes_and_goes_is_not_healthy_in_between() {
+fn crashing_process_is_not_healthy_between_crashes() {
     let mut facts = NodeFacts::default();
     let pair = pair(1);
     let _ = converge(&pair, &mut facts);
-    let unit = &mut facts.components.get_mut(&name("base")).expect("held").unit;
+    let unit = &mut facts.components.get_mut(&name("base")).expect("installed").unit;
     (unit.restarts, unit.since) = (2, NOW);
     let decision = decide(&pair, &facts, NOW.plus(2999));
     assert_eq!((phase(&decision, "base"), decision.wake_at), (Phase::Failing, Some(NOW.plus(3000))));
     assert_eq!(phase(&decide(&pair, &facts, NOW.plus(3000)), "base"), Phase::Healthy);
 
-    let mut bare = component("base", 1, &[], 1);
-    bare.checks.clear();
-    let manifest = manifest(Role::Agent, 2, vec![bare]);
-    let unit = &mut facts.components.get_mut(&name("base")).expect("held").unit;
+    let mut unchecked = component("base", 1, &[], 1);
+    unchecked.checks.clear();
+    let manifest = manifest(Role::Agent, 2, vec![unchecked]);
+    let unit = &mut facts.components.get_mut(&name("base")).expect("installed").unit;
     (unit.restarts, unit.since) = (0, NOW);
     assert_ne!(phase(&decide(&manifest, &facts, NOW.plus(999)), "base"), Phase::Healthy);
 }
 
 #[test]
-fn a_crash_loop_is_left_by_a_new_manifest() {
+fn new_manifest_restarts_a_crash_looping_unit() {
     let mut facts = NodeFacts::default();
     let _ = converge(&pair(1), &mut facts);
-    facts.components.get_mut(&name("base")).expect("held").unit.state = UnitState::Activating;
-    let mended =
+    facts.components.get_mut(&name("base")).expect("installed").unit.state = UnitState::Activating;
+    let fixed =
         manifest(Role::Agent, 2, vec![component("base", 1, &[], 2), component("top", 2, &["base"], 1)]);
-    assert!(words(&converge(&mended, &mut facts)).contains(&"restart base".to_owned()));
+    assert!(describe(&converge(&fixed, &mut facts)).contains(&"restart base".to_owned()));
 }
 
 #[test]
-fn membership_comes_between_running_and_checks() {
+fn component_joins_once_after_it_starts() {
     let mut joiner = component("base", 1, &[], 1);
     joiner.membership = Some(membership(0));
     let manifest = manifest(Role::Agent, 1, vec![joiner]);
     let mut facts = NodeFacts::default();
-    let rounds = words(&converge(&manifest, &mut facts));
+    let rounds = describe(&converge(&manifest, &mut facts));
     assert_eq!(rounds.last().map(String::as_str), Some("join base"));
-    facts.components.get_mut(&name("base")).expect("held").unit.state = UnitState::Inactive;
-    assert_eq!(words(&converge(&manifest, &mut facts)), ["start base"], "a member does not join again");
+    facts.components.get_mut(&name("base")).expect("installed").unit.state = UnitState::Inactive;
+    assert_eq!(describe(&converge(&manifest, &mut facts)), ["start base"], "a member does not join again");
 }
 
 #[test]
-fn a_component_without_a_process_waits_for_those_that_it_requires() {
+fn component_without_a_process_waits_for_its_dependencies() {
     let mut swarm = component("swarm", 2, &["base"], 1);
     (swarm.unit, swarm.bundle, swarm.account) = (None, None, None);
-    (swarm.config, swarm.folders) = (BTreeMap::new(), Vec::new());
+    (swarm.config, swarm.directories) = (BTreeMap::new(), Vec::new());
     swarm.membership = Some(membership(0));
     let manifest = manifest(Role::Agent, 1, vec![component("base", 1, &[], 1), swarm]);
     let mut facts = NodeFacts::default();
-    let rounds = words(&converge(&manifest, &mut facts));
+    let rounds = describe(&converge(&manifest, &mut facts));
     assert_eq!(rounds[rounds.len() - 2..], ["start base", "join swarm"]);
-    let base = facts.components.get_mut(&name("base")).expect("held");
+    let base = facts.components.get_mut(&name("base")).expect("installed");
     base.checks.clear();
     assert_eq!(phase(&decide(&manifest, &facts, NOW), "swarm"), Phase::Healthy, "base still runs");
-    facts.components.get_mut(&name("base")).expect("held").unit.state = UnitState::Inactive;
+    facts.components.get_mut(&name("base")).expect("installed").unit.state = UnitState::Inactive;
     assert_eq!(phase(&decide(&manifest, &facts, NOW), "swarm"), Phase::Waiting);
 }
 
 #[test]
-fn a_silent_service_manager_is_not_an_empty_one() {
+fn units_are_not_restarted_while_systemd_does_not_respond() {
     let mut facts = NodeFacts::default();
     let pair = pair(1);
     let _ = converge(&pair, &mut facts);
-    for held in facts.components.values_mut() {
-        held.unit.state = UnitState::Unknown;
+    for state in facts.components.values_mut() {
+        state.unit.state = UnitState::Unknown;
     }
     let decision = decide(&pair, &facts, NOW);
     assert!(decision.actions.is_empty(), "{decision:?}");
@@ -371,47 +372,51 @@ fn a_silent_service_manager_is_not_an_empty_one() {
 }
 
 #[test]
-fn a_component_that_loses_its_unit_loses_its_process() {
+fn removing_a_unit_from_a_component_stops_its_process() {
     let mut facts = NodeFacts::default();
     let _ = converge(&pair(1), &mut facts);
     let mut bare = component("top", 2, &["base"], 1);
     bare.unit = None;
     let manifest = manifest(Role::Agent, 2, vec![component("base", 1, &[], 1), bare]);
-    assert!(words(&converge(&manifest, &mut facts)).contains(&"stop top".to_owned()));
+    assert!(describe(&converge(&manifest, &mut facts)).contains(&"stop top".to_owned()));
 }
 
 #[test]
-fn what_has_no_process_is_not_well_before_what_it_requires() {
+fn component_without_a_process_is_not_healthy_before_its_dependencies() {
     let mut chain = vec![component("base", 1, &[], 1), component("mid", 2, &["base"], 1)];
     chain[1].unit = None;
     chain.push(component("top", 3, &["mid"], 1));
     let (manifest, mut facts) = (manifest(Role::Agent, 1, chain), NodeFacts::default());
     let _ = converge(&manifest, &mut facts);
-    for held in facts.components.values_mut() {
-        (held.unit.state, held.settled) = (UnitState::Inactive, None);
+    for state in facts.components.values_mut() {
+        (state.unit.state, state.healthy_with) = (UnitState::Inactive, None);
     }
-    assert_eq!(words(&[decide(&manifest, &facts, NOW).actions]), ["start base"], "its checks are ok");
+    assert_eq!(
+        describe(&[decide(&manifest, &facts, NOW).actions]),
+        ["start base"],
+        "top must wait although the checks of mid pass"
+    );
 }
 
 #[test]
-fn facts_and_actions_travel_as_json() {
+fn facts_and_actions_round_trip_through_json() {
     let mut facts = NodeFacts::default();
     let rounds = converge(&pair(1), &mut facts);
-    let text = serde_json::to_string(&(&facts, &rounds)).expect("facts are plain data");
-    let read: (NodeFacts, Vec<Vec<Action>>) = serde_json::from_str(&text).expect("the same again");
+    let text = serde_json::to_string(&(&facts, &rounds)).expect("facts serialize to JSON");
+    let read: (NodeFacts, Vec<Vec<Action>>) = serde_json::from_str(&text).expect("the JSON parses");
     assert_eq!(read, (facts, rounds));
 }
 
 #[test]
-fn a_check_for_changes_says_nothing_of_health() {
+fn upgrade_gate_does_not_affect_health() {
     let mut top = component("top", 1, &[], 1);
-    top.checks.push(Check { for_changes: true, ..check("alarms", 5) });
+    top.checks.push(Check { upgrade_gate: true, ..check("alarms", 5) });
     let manifest = manifest(Role::Master, 1, vec![top.clone()]);
     let mut facts = NodeFacts::default();
     converge(&manifest, &mut facts);
     assert_eq!(phase(&decide(&manifest, &facts, NOW), "top"), Phase::Healthy);
     for result in [None, Some(CheckResult { verdict: Verdict::Critical, ..ok() })] {
-        let checks = &mut facts.components.get_mut(&name("top")).expect("held").checks;
+        let checks = &mut facts.components.get_mut(&name("top")).expect("installed").checks;
         checks.remove("alarms");
         checks.extend(result.map(|result| ("alarms".to_owned(), result)));
         let decision = decide(&manifest, &facts, NOW);
@@ -421,7 +426,7 @@ fn a_check_for_changes_says_nothing_of_health() {
 }
 
 #[test]
-fn what_stands_on_a_process_that_was_started_is_asked_anew() {
+fn restart_resets_the_checks_of_dependents() {
     let components = || {
         let mut top = component("top", 3, &["middle"], 1);
         top.unit = None;
@@ -450,43 +455,43 @@ fn what_stands_on_a_process_that_was_started_is_asked_anew() {
 
 mod convergence;
 
-/// The pair, of which the lower is to be restored.
+/// The manifest of `pair`, with a restore of `base` if `id` is given.
 fn restoring(generation: u64, role: Role, id: Option<&str>) -> Manifest {
     let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 8 };
-    let script = "lay it down".to_owned();
+    let script = "restore-snapshot".to_owned();
     let restore = id.map(|id| RestoreManifest { id: id.to_owned(), snapshot, script });
     let base = ComponentManifest { restore, ..component("base", 1, &[], 1) };
     manifest(role, generation, vec![base, component("top", 2, &["base"], 1)])
 }
 
 #[test]
-fn data_is_replaced_once_while_its_process_does_not_run_and_the_snapshot_goes_afterwards() {
+fn restore_runs_once_while_stopped_and_agents_then_delete_the_snapshot() {
     let has = |facts: &NodeFacts| facts.blobs.contains(&Digest::of(b"snapshot"));
     for role in [Role::Master, Role::Agent] {
         let mut facts = NodeFacts::default();
         let _ = converge(&restoring(1, role, None), &mut facts);
-        let begun = restoring(2, role, Some("one"));
-        let rounds = words(&converge(&begun, &mut facts));
+        let with_restore = restoring(2, role, Some("one"));
+        let rounds = describe(&converge(&with_restore, &mut facts));
         assert_eq!(rounds[..4], ["fetch base", "stop base", "restore base", "start base"], "{role}");
-        assert_eq!(words(&converge(&begun, &mut facts)), NONE, "once");
-        assert_eq!(has(&facts), role == Role::Master, "others fetch it from masters");
+        assert_eq!(describe(&converge(&with_restore, &mut facts)), NONE, "the restore runs only once");
+        assert_eq!(has(&facts), role == Role::Master, "masters keep the snapshot for other nodes");
         let _ = converge(&restoring(3, role, None), &mut facts);
-        assert_eq!(has(&facts), role == Role::Master, "a master drops it when no manifest names it any more");
+        assert_eq!(has(&facts), role == Role::Master, "on a master, only the relay deletes the snapshot");
         facts.blobs.remove(&Digest::of(b"snapshot"));
-        let again = words(&converge(&restoring(4, role, Some("two")), &mut facts));
-        assert_eq!(again, rounds, "another restore is another one");
+        let again = describe(&converge(&restoring(4, role, Some("two")), &mut facts));
+        assert_eq!(again, rounds, "a new restore ID repeats the restore");
     }
 }
 
 #[test]
-fn an_agent_that_dies_while_data_is_replaced_goes_on_there() {
+fn interrupted_restore_resumes_from_any_unit_state() {
     let mut facts = NodeFacts::default();
     let _ = converge(&restoring(1, Role::Master, None), &mut facts);
-    let begun = restoring(2, Role::Master, Some("one"));
+    let with_restore = restoring(2, Role::Master, Some("one"));
     facts.blobs.insert(Digest::of(b"snapshot"));
     let unit = |facts: &mut NodeFacts, state| {
-        facts.components.get_mut(&name("base")).expect("held").unit.state = state;
-        decide(&begun, facts, NOW)
+        facts.components.get_mut(&name("base")).expect("installed").unit.state = state;
+        decide(&with_restore, facts, NOW)
     };
     for (state, due) in [
         (UnitState::Active, "stop base"),
@@ -497,7 +502,7 @@ fn an_agent_that_dies_while_data_is_replaced_goes_on_there() {
         (UnitState::Inactive, "restore base"),
     ] {
         let decision = unit(&mut facts, state);
-        assert_eq!(words(std::slice::from_ref(&decision.actions)), [due], "{state:?}");
+        assert_eq!(describe(std::slice::from_ref(&decision.actions)), [due], "{state:?}");
         assert_eq!(phase(&decision, "base"), Phase::Starting, "{state:?}");
     }
 }

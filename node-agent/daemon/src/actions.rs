@@ -18,199 +18,214 @@ use std::sync::Arc;
 use castrum_agent_core::{Action, store_name};
 use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest};
-use castrum_model::preflight::Measures;
+use castrum_model::preflight::Measurements;
 
-use crate::api::{AskError, Context, ask_availability};
-use crate::artifact_store::{DepotError, FetchError};
+use crate::api::{Context, MasterRequestError, ask_availability};
+use crate::artifact_store::{ArtifactStoreError, FetchError};
 use crate::host::accounts::{self, AccountError};
-use crate::host::files::{FileError, remove, remove_whole};
+use crate::host::files::{FileError, remove, remove_atomic};
 use crate::host::systemd::{Systemd, SystemdError};
 use crate::identity::Tls;
 use crate::identity::authorized_keys::set_access_keys;
-use crate::identity::rotation::{EquipError, equip};
+use crate::identity::rotation::{CredentialsError, install_credentials};
 use crate::paths::Paths;
 use crate::preflight::{measure, peers};
-use crate::sync::apart;
-use activation::{activate, configure, folder, lay_first, unit_link};
+use crate::sync::run_blocking;
+use activation::{activate, configure, create_data_dir, unit_link, write_bootstrap_config};
 use bundle::{UnpackError, unpack};
-use membership::{JoinError, has_joined, join, leave};
-use script::{PATIENCE, ScriptError, alone_with, restore, seat};
+use membership::{JoinError, join, leave, wait_until_joined};
+use script::{RESTORE_TIMEOUT, ScriptError, lock_scripts, restore, run_member_operation};
 
 pub(crate) use availability::set as set_availability;
-pub(crate) use decommission::{HOLD, see_off, supersede};
-pub(crate) use membership::read_fact;
+pub(crate) use decommission::{DRAIN_WAIT, decommission_members, remove_stale_members};
+pub(crate) use membership::read_output;
 
 /// Why an action failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ActError {
-    /// The blob did not come.
-    #[error("fetch")]
+pub enum ActionError {
+    /// Downloading a blob failed.
+    #[error("failed to download a blob")]
     Fetch(#[source] Arc<FetchError>),
-    /// The bundle was not unpacked.
-    #[error("unpack")]
+    /// Unpacking a bundle failed.
+    #[error("failed to unpack a bundle")]
     Unpack(#[source] UnpackError),
-    /// Files were not laid down, switched or removed.
-    #[error("lay down files")]
+    /// Writing, switching or removing files failed.
+    #[error("failed to install files")]
     Files(#[from] FileError),
-    /// The account was not made.
-    #[error("make an account")]
+    /// Creating a system account failed.
+    #[error("failed to create an account")]
     Account(#[from] AccountError),
-    /// The service manager did not do it.
+    /// A systemd operation failed.
     #[error(transparent)]
     Systemd(#[from] SystemdError),
-    /// The node did not become a member.
-    #[error("become a member")]
+    /// Joining or leaving a component's cluster failed.
+    #[error("failed to change the node's membership")]
     Join(#[from] JoinError),
-    /// The component's data was not replaced.
-    #[error("replace the data")]
+    /// Restoring the component's data failed.
+    #[error("failed to restore the data")]
     Restore(#[source] ScriptError),
-    /// A script is at work, which may be founding what is to be left.
-    #[error("leave what was founded before")]
+    /// A script that may be bootstrapping the component's cluster is still running, so the node cannot leave.
+    #[error("failed to leave the previously bootstrapped cluster")]
     Leave(#[source] ScriptError),
-    /// The members were not changed.
-    #[error("change the members")]
-    Seat(#[source] ScriptError),
-    /// No master has set the node's availability.
-    #[error("ask for this node's availability")]
-    Ask(#[from] AskError),
-    /// Blobs were not removed, or are not what they were.
-    #[error("use the depot")]
-    Depot(#[source] DepotError),
-    /// The node goes on with the credentials that it has.
-    #[error("take up other credentials")]
-    Equip(#[from] EquipError),
-    /// The manifest has changed since it was decided.
-    #[error("the manifest no longer names `{0}`")]
+    /// A member operation failed.
+    #[error("failed to change the members")]
+    MemberOperation(#[source] ScriptError),
+    /// No master changed the node's availability.
+    #[error("failed to request a change of this node's availability")]
+    Availability(#[from] MasterRequestError),
+    /// Removing or verifying blobs failed.
+    #[error("failed to access the artifact store")]
+    ArtifactStore(#[source] ArtifactStoreError),
+    /// Installing new credentials failed. The node keeps its current ones.
+    #[error("failed to install new credentials")]
+    Credentials(#[from] CredentialsError),
+    /// The manifest changed after the action was decided.
+    #[error("the manifest no longer contains `{0}`")]
     Outdated(String),
-    /// There was no thread for work that waits for the disk.
-    #[error("no thread for work on the disk")]
+    /// A blocking disk task could not run.
+    #[error("failed to run a blocking disk task")]
     NoThread,
 }
 
-/// What actions are done with.
+/// Executes actions on this node.
 #[derive(Debug, Clone)]
-pub struct Actor {
-    /// Where everything lies.
+pub struct ActionExecutor {
+    /// The node's file system layout.
     pub paths: Paths,
-    /// Other agents, and the depot.
+    /// Access to other agents and to the artifact store.
     pub context: Arc<Context>,
-    /// What the node shows and trusts.
+    /// The node's TLS configurations.
     pub tls: Tls,
     /// The service manager.
     pub systemd: Systemd,
 }
 
-impl Actor {
-    /// What the machine has of what `manifest` asks for.
-    pub async fn measure(&self, manifest: &Manifest, bare: bool) -> Result<Measures, ActError> {
-        let demands =
-            manifest.preflight.as_ref().map(|preflight| preflight.demands.clone()).unwrap_or_default();
+impl ActionExecutor {
+    /// Measures the machine for the requirements in `manifest`. `bare` means that nothing is installed yet.
+    pub async fn measure(&self, manifest: &Manifest, bare: bool) -> Result<Measurements, ActionError> {
+        let requirements =
+            manifest.preflight.as_ref().map(|preflight| preflight.requirements.clone()).unwrap_or_default();
         let (paths, address) = (self.paths.clone(), self.context.identity.address().ok());
-        let (asked, listens) = (demands.clone(), self.context.listeners.held());
-        let looked = apart(move || measure(&paths, &asked, address, bare, &listens)).await;
-        let mut measures = looked.ok_or(ActError::NoThread)?;
+        let (required, probe_ports) = (requirements.clone(), self.context.listeners.open_ports());
+        let measured = run_blocking(move || measure(&paths, &required, address, bare, &probe_ports)).await;
+        let mut measurements = measured.ok_or(ActionError::NoThread)?;
         if bare {
-            measures.peers = peers::look(&self.context.cluster, &self.context.listeners, &demands).await;
+            measurements.peers =
+                peers::probe_peers(&self.context.cluster, &self.context.listeners, &requirements).await;
         }
-        Ok(measures)
+        Ok(measurements)
     }
 
-    /// Does what was decided for `manifest`.
-    pub async fn perform(&self, manifest: &Manifest, action: &Action) -> Result<(), ActError> {
+    /// Performs an action that was decided for `manifest`.
+    pub async fn perform(&self, manifest: &Manifest, action: &Action) -> Result<(), ActionError> {
         match action {
-            // It does nothing: see `measure`.
+            // Preflight changes nothing; `measure` handles it.
             Action::Preflight { .. } => Ok(()),
             Action::Fetch { blob, .. } => {
-                self.context.depot.fetch(blob).await.map_err(ActError::Fetch)?;
+                self.context.artifact_store.fetch(blob).await.map_err(ActionError::Fetch)?;
                 Ok(())
             }
             Action::Unpack { component, blob } => {
-                let bundle = self.whole(&blob.digest).await?;
+                let bundle = self.verified_blob(&blob.digest).await?;
                 let target = self.paths.store().join(store_name(component, blob));
-                let done = apart(move || unpack(&bundle, &target)).await.ok_or(ActError::NoThread)?;
-                done.map_err(ActError::Unpack)
+                let result =
+                    run_blocking(move || unpack(&bundle, &target)).await.ok_or(ActionError::NoThread)?;
+                result.map_err(ActionError::Unpack)
             }
-            Action::Account { account, .. } => Ok(accounts::make(&self.paths, account).await?),
-            Action::Folder { component, path } => self.make_folder(named(manifest, component)?, path),
+            Action::CreateAccount { account, .. } => Ok(accounts::create(&self.paths, account).await?),
+            Action::CreateDirectory { component, path } => {
+                self.create_directory(find_component(manifest, component)?, path)
+            }
             Action::Configure { component, tree } => {
-                Ok(configure(&self.paths, named(manifest, component)?, tree)?)
+                Ok(configure(&self.paths, find_component(manifest, component)?, tree)?)
             }
             Action::AuthorizeKeys => Ok(set_access_keys(&self.paths, &manifest.authorized_keys)?),
-            Action::Equip { credentials } => {
-                let named = manifest.credentials.as_ref().filter(|named| named.digest == *credentials);
-                let named = named.ok_or_else(|| ActError::Outdated("these credentials".to_owned()))?;
-                Ok(equip(self.paths.root(), named)?)
+            Action::InstallCredentials { credentials } => {
+                let entry = manifest.credentials.as_ref().filter(|entry| entry.digest == *credentials);
+                let entry = entry.ok_or_else(|| ActionError::Outdated("these credentials".to_owned()))?;
+                Ok(install_credentials(self.paths.root(), entry)?)
             }
-            Action::Activate { set } => Ok(activate(&self.paths, manifest, set)?),
+            Action::Activate { release: set } => Ok(activate(&self.paths, manifest, set)?),
             Action::Reload { .. } => Ok(self.systemd.reload().await?),
             Action::Start { component, .. } => {
-                lay_first(&self.paths, named(manifest, component)?)?;
+                write_bootstrap_config(&self.paths, find_component(manifest, component)?)?;
                 Ok(self.systemd.start(component).await?)
             }
             Action::Restart { component, .. } => {
-                lay_first(&self.paths, named(manifest, component)?)?;
+                write_bootstrap_config(&self.paths, find_component(manifest, component)?)?;
                 Ok(self.systemd.restart(component).await?)
             }
             Action::ReloadUnit { component, .. } => Ok(self.systemd.reload_unit(component).await?),
             Action::Stop { component } => Ok(self.systemd.stop(component).await?),
             Action::Forget { component } => Ok(remove(&unit_link(&self.paths, component))?),
             Action::Restore { component, id } => {
-                let restored = named(manifest, component)?;
-                let named = restored.restore.as_ref().filter(|restore| restore.id == *id);
-                let named = named.ok_or_else(|| ActError::Outdated(format!("the restore {id}")))?;
-                let snapshot = self.whole(&named.snapshot.digest).await?;
-                restore(&self.paths, component, named, &snapshot).await.map_err(ActError::Restore)?;
-                Ok(has_joined(&self.tls, restored).await?)
+                let restored = find_component(manifest, component)?;
+                let entry = restored.restore.as_ref().filter(|restore| restore.id == *id);
+                let entry = entry.ok_or_else(|| ActionError::Outdated(format!("the restore {id}")))?;
+                let snapshot = self.verified_blob(&entry.snapshot.digest).await?;
+                restore(&self.paths, component, entry, &snapshot).await.map_err(ActionError::Restore)?;
+                Ok(wait_until_joined(&self.tls, restored).await?)
             }
-            Action::Seat { component, serial } => {
-                let order = manifest.orders.get(component).filter(|order| order.serial == *serial);
-                let order =
-                    order.ok_or_else(|| ActError::Outdated(format!("the change {serial} of members")))?;
-                seat(&self.paths, component, order).await.map_err(ActError::Seat)
+            Action::ChangeMembers { component, serial } => {
+                let operation =
+                    manifest.member_operations.get(component).filter(|operation| operation.serial == *serial);
+                let operation =
+                    operation.ok_or_else(|| ActionError::Outdated(format!("member operation {serial}")))?;
+                run_member_operation(&self.paths, component, operation)
+                    .await
+                    .map_err(ActionError::MemberOperation)
             }
             Action::Leave { component } => {
-                // What an earlier agent began may be founding what is to be left.
-                let _alone = alone_with(&self.paths, component, PATIENCE).await.map_err(ActError::Leave)?;
-                Ok(leave(&self.paths, &self.systemd, &self.tls, named(manifest, component)?).await?)
+                // A script started by a previous agent may still be bootstrapping the cluster that this node
+                // leaves.
+                let _script_lock = lock_scripts(&self.paths, component, RESTORE_TIMEOUT)
+                    .await
+                    .map_err(ActionError::Leave)?;
+                Ok(leave(&self.paths, &self.systemd, &self.tls, find_component(manifest, component)?).await?)
             }
             Action::Join { component } => {
-                Ok(join(&self.context, &self.tls, named(manifest, component)?).await?)
+                Ok(join(&self.context, &self.tls, find_component(manifest, component)?).await?)
             }
-            Action::Ask { component, want } => Ok(ask_availability(&self.context, component, *want).await?),
-            Action::Collect { stores, configs, sets, blobs } => {
-                self.collect([
-                    (self.paths.sets(), sets),
+            Action::SetAvailability { component, desired: want } => {
+                Ok(ask_availability(&self.context, component, *want).await?)
+            }
+            Action::CollectGarbage { stores, configs, releases: sets, blobs } => {
+                self.remove_garbage([
+                    (self.paths.releases(), sets),
                     (self.paths.store(), stores),
                     (self.paths.config(), configs),
                 ])
                 .await?;
-                self.context.depot.remove(blobs).map_err(ActError::Depot)
+                self.context.artifact_store.remove(blobs).map_err(ActionError::ArtifactStore)
             }
         }
     }
 
-    /// Where a blob is, that is still what came.
-    async fn whole(&self, digest: &Digest) -> Result<PathBuf, ActError> {
-        let (depot, digest) = (Arc::clone(&self.context.depot), digest.clone());
-        let whole = apart(move || depot.whole(&digest)).await.ok_or(ActError::NoThread)?;
-        whole.map_err(ActError::Depot)
+    /// Verifies a blob's digest and returns its path.
+    async fn verified_blob(&self, digest: &Digest) -> Result<PathBuf, ActionError> {
+        let (store, digest) = (Arc::clone(&self.context.artifact_store), digest.clone());
+        let verified = run_blocking(move || store.verify(&digest)).await.ok_or(ActionError::NoThread)?;
+        verified.map_err(ActionError::ArtifactStore)
     }
 
-    fn make_folder(&self, component: &ComponentManifest, path: &str) -> Result<(), ActError> {
-        let found = component.folders.iter().find(|folder| folder.path == *path);
-        let made = found.ok_or_else(|| ActError::Outdated(path.to_owned()))?;
-        Ok(folder(&self.paths, made, accounts::ids(&self.paths, &made.owner)?)?)
+    fn create_directory(&self, component: &ComponentManifest, path: &str) -> Result<(), ActionError> {
+        let found = component.directories.iter().find(|dir| dir.path == *path);
+        let directory = found.ok_or_else(|| ActionError::Outdated(path.to_owned()))?;
+        Ok(create_data_dir(&self.paths, directory, accounts::ids(&self.paths, &directory.owner)?)?)
     }
 
-    async fn collect(&self, garbage: [(PathBuf, &BTreeSet<String>); 3]) -> Result<(), ActError> {
+    async fn remove_garbage(&self, garbage: [(PathBuf, &BTreeSet<String>); 3]) -> Result<(), ActionError> {
         let all = garbage.into_iter().flat_map(|(dir, names)| names.iter().map(move |name| dir.join(name)));
         let all: Vec<PathBuf> = all.collect();
-        let removed = apart(move || all.iter().try_for_each(|path| remove_whole(path))).await;
-        Ok(removed.ok_or(ActError::NoThread)??)
+        let removed = run_blocking(move || all.iter().try_for_each(|path| remove_atomic(path))).await;
+        Ok(removed.ok_or(ActionError::NoThread)??)
     }
 }
 
-fn named<'a>(manifest: &'a Manifest, component: &ComponentName) -> Result<&'a ComponentManifest, ActError> {
+fn find_component<'a>(
+    manifest: &'a Manifest,
+    component: &ComponentName,
+) -> Result<&'a ComponentManifest, ActionError> {
     let found = manifest.components.iter().find(|c| c.name == *component);
-    found.map(AsRef::as_ref).ok_or_else(|| ActError::Outdated(component.to_string()))
+    found.map(AsRef::as_ref).ok_or_else(|| ActionError::Outdated(component.to_string()))
 }

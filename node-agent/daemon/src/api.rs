@@ -1,11 +1,11 @@
 //! The HTTPS API that every node serves, and the tasks that connect a node to the masters.
 //!
 //! ```text
-//! installer ──PUT manifests──▶ Relay (on masters) ◀──long poll: follow── node
-//! installer ◀──long poll: watch── Relay ◀──PUT status: report── node
+//! CLI ──PUT manifests──▶ Relay (on masters) ◀──long poll: manifest── node
+//! CLI ◀──long poll: watch── Relay ◀──PUT status── node
 //! ```
-//! [`castrum_model::wire`] defines the calls. Callers are identified by their client certificate. A caller without one can
-//! only request to join and download the agent binary.
+//! [`castrum_model::wire`] defines the calls. Callers are identified by their client certificate. A caller
+//! without one can only request to join and download the agent binary.
 
 mod agent_binaries;
 mod body;
@@ -24,127 +24,134 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use castrum_model::availability::{Availability, Leave, Left};
+use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::Peer;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::preflight::Preflight;
 use castrum_model::status::NodeStatus;
-use castrum_model::wire::HOLD_SECONDS;
+use castrum_model::wire::LONG_POLL_SECONDS;
 use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
 
-use crate::artifact_store::{Depot, DepotError};
-use crate::client::{Client, Masters};
+use crate::artifact_store::{ArtifactStore, ArtifactStoreError};
+use crate::client::{Client, MasterSelector};
 use crate::cluster::Cluster;
 use crate::identity::{Identity, Tls};
-use crate::preflight::Listeners;
+use crate::preflight::ProbeListeners;
 use crate::relay::Relay;
 use crate::sync::lock;
-use agent_binaries::Agents;
-use rate_limit::Bucket;
+use agent_binaries::AgentBinaries;
+use rate_limit::TokenBucket;
 
-pub use heartbeat::{answers, report};
+pub use heartbeat::{report, wait_until_serving};
 pub use manifest_watch::follow;
-pub use requests::{AskError, fetch_fact};
-pub(crate) use requests::{ask as ask_availability, supersede};
+pub use requests::{MasterRequestError, fetch_output};
+pub(crate) use requests::{request_availability as ask_availability, request_stale_member_removal};
 pub use server::serve;
 
-/// Blobs that have just come are often for a manifest that is still on its way.
-const COLLECT_AGE: Duration = Duration::from_hours(1);
+/// The minimum age for garbage collection. A new blob often belongs to a manifest that has not arrived yet.
+const GC_MIN_AGE: Duration = Duration::from_hours(1);
 
 /// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    /// The depot cannot be used.
-    #[error("open the depot")]
-    Depot(#[source] DepotError),
-    /// What was relayed before cannot be read.
-    #[error("open the relayed manifests")]
+    /// The artifact store could not be opened.
+    #[error("failed to open the artifact store")]
+    ArtifactStore(#[source] ArtifactStoreError),
+    /// The stored manifests of the relay could not be read.
+    #[error("failed to open the relayed manifests")]
     Relay(#[source] std::io::Error),
 }
 
-/// What is done for a peer; the error is for the asker, in a line.
-pub type Served<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 'a>>;
+/// The result of a request from a peer. The error is a one-line message for the caller.
+pub type PeerFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 'a>>;
 
-/// What a node does for peers, by its components.
+/// The operations that peers can request from this node's components.
 pub trait PeerService: Send + Sync {
-    /// Who may ask for the fact; `None` if there is no such fact here.
+    /// Returns the roles that may read an output, or `None` if this node has no such output.
     fn roles(&self, component: &ComponentName, name: &str) -> Option<BTreeSet<Role>>;
 
-    /// Reads it; the error is for the asker, in a line, and holds nothing of the value.
-    fn read(&self, component: ComponentName, name: String) -> Served<'_, Value>;
+    /// Reads an output. The error message never contains the value.
+    fn read(&self, component: ComponentName, name: String) -> PeerFuture<'_, Value>;
 
-    /// Sets the availability of a node in what the component is for; the error is for the asker, in a line.
+    /// Sets a node's availability in the component's cluster.
     fn set_availability(
         &self,
         component: ComponentName,
         node: NodeName,
-        want: Availability,
-    ) -> Served<'_, ()>;
+        availability: Availability,
+    ) -> PeerFuture<'_, ()>;
 
-    /// Makes members that a node is known by ones no more, but for `own`.
-    fn supersede(&self, component: ComponentName, node: NodeName, own: String) -> Served<'_, ()>;
+    /// Removes all members with the name `node` except the one with the ID `own`.
+    fn remove_stale_members(
+        &self,
+        component: ComponentName,
+        node: NodeName,
+        own: String,
+    ) -> PeerFuture<'_, ()>;
 
-    /// Sees a node off that leaves for good, over all components, and tells what is left of it.
-    fn see_off(&self, node: NodeName, leave: Leave) -> Served<'_, Left>;
+    /// Decommissions a node in all components, and returns its remaining members and workloads.
+    fn decommission(&self, node: NodeName, leave: DecommissionStep) -> PeerFuture<'_, DecommissionProgress>;
 }
 
-/// What bounds callers. The defaults are for a cluster of thousands of nodes.
+/// Timeouts and resource limits of the API. The defaults suit a cluster of thousands of nodes.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// How long an answer is held back.
-    pub hold: Duration,
+    /// The longest wait of a long poll.
+    pub long_poll: Duration,
     /// How long a TLS handshake may take.
     pub handshake: Duration,
-    /// How long the head of a request may take, and an idle connection may last.
-    pub head: Duration,
-    /// How long a body may take.
+    /// The timeout for request headers, which also limits idle connections.
+    pub header_timeout: Duration,
+    /// The timeout for reading a request body.
     pub body: Duration,
-    /// How long somebody may take nothing of an answer.
-    pub unread: Duration,
-    /// Connections of callers with a certificate.
-    pub members: usize,
-    /// Connections of callers without one, or of whom it is not known yet.
-    pub strangers: usize,
-    /// The same, from one address. Many nodes may stand behind one.
-    pub strangers_an_address: usize,
-    /// Blobs that are given at a time.
+    /// How long a client may stall without reading the response.
+    pub stall_timeout: Duration,
+    /// The maximum number of authenticated connections.
+    pub member_connections: usize,
+    /// The maximum number of connections that are unauthenticated or still in the TLS handshake.
+    pub anonymous_connections: usize,
+    /// The maximum number of unauthenticated connections from one address. Many nodes may share an address
+    /// through NAT.
+    pub anonymous_connections_per_address: usize,
+    /// The maximum number of concurrent blob downloads by authenticated callers.
     pub blobs: usize,
-    /// The same for callers without a certificate, who must not keep members from theirs.
-    pub strangers_blobs: usize,
-    /// Join requests a second, and how many at once after a quiet time.
-    pub joins_a_second: u32,
-    /// Questions about ports that are answered at a time.
+    /// The maximum number of concurrent blob downloads by unauthenticated callers. A separate limit keeps
+    /// them from starving members.
+    pub anonymous_blobs: usize,
+    /// The rate limit for join requests. Bursts of eight times this number are allowed.
+    pub joins_per_second: u32,
+    /// The maximum number of concurrent port probes.
     pub probes: usize,
-    /// Undecided join requests.
+    /// The maximum number of pending join requests.
     pub joins_pending: usize,
-    /// Undecided join requests for one node.
-    pub joins_a_node: usize,
-    /// The largest body of a join request.
+    /// The maximum number of pending join requests for one node.
+    pub joins_per_node: usize,
+    /// The size limit for a join request, in bytes.
     pub join_body: usize,
-    /// The largest body of a status.
+    /// The size limit for a status report, in bytes.
     pub status_body: usize,
-    /// The largest body of the installer's calls.
+    /// The size limit for a request from the CLI, in bytes.
     pub installer_body: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            hold: Duration::from_secs(HOLD_SECONDS),
+            long_poll: Duration::from_secs(LONG_POLL_SECONDS),
             handshake: Duration::from_secs(5),
-            head: Duration::from_secs(15),
+            header_timeout: Duration::from_secs(15),
             body: Duration::from_secs(30),
-            unread: Duration::from_mins(1),
-            members: 4096,
-            strangers: 512,
-            strangers_an_address: 64,
+            stall_timeout: Duration::from_mins(1),
+            member_connections: 4096,
+            anonymous_connections: 512,
+            anonymous_connections_per_address: 64,
             blobs: 24,
-            strangers_blobs: 8,
-            joins_a_second: 64,
+            anonymous_blobs: 8,
+            joins_per_second: 64,
             probes: 16,
             joins_pending: 1024,
-            joins_a_node: 8,
+            joins_per_node: 8,
             join_body: 16 * 1024,
             status_body: 512 * 1024,
             installer_body: 8 * 1024 * 1024,
@@ -152,28 +159,28 @@ impl Default for Limits {
     }
 }
 
-/// All that the parts of the API share.
+/// State shared by the API handlers and background tasks.
 pub struct Context {
-    /// Who this node is.
+    /// This node's identity.
     pub identity: Arc<Identity>,
-    /// What this node has, and how it gets the rest.
-    pub depot: Arc<Depot>,
+    /// This node's artifact store.
+    pub artifact_store: Arc<ArtifactStore>,
     tls: Tls,
     peers: Arc<dyn PeerService>,
     status: watch::Receiver<NodeStatus>,
     pub(crate) cluster: Arc<Cluster>,
-    agents: Agents,
-    /// The number of the last status that somebody else has heard.
-    heard: watch::Sender<u64>,
+    agents: AgentBinaries,
+    /// The sequence number of the last status that a master acknowledged.
+    acknowledged: watch::Sender<u64>,
     limits: Limits,
     blobs: Arc<Semaphore>,
-    strangers_blobs: Arc<Semaphore>,
+    anonymous_blobs: Arc<Semaphore>,
     probes: Semaphore,
-    joins: Mutex<Bucket>,
-    /// What the machine is asked for, and whether nothing is on it yet.
-    asked: Mutex<Option<(Arc<Preflight>, bool)>>,
-    /// The ports that are listened on for the moment.
-    pub(crate) listeners: Listeners,
+    joins: Mutex<TokenBucket>,
+    /// The preflight requirements, and whether nothing is installed on the machine yet.
+    preflight: Mutex<Option<(Arc<Preflight>, bool)>>,
+    /// Temporary listeners for port probes.
+    pub(crate) listeners: ProbeListeners,
 }
 
 impl std::fmt::Debug for Context {
@@ -183,7 +190,7 @@ impl std::fmt::Debug for Context {
 }
 
 impl Context {
-    /// The API of a node: `status` is what the node says of itself.
+    /// Creates the context with default limits. `status` provides the node's current status.
     pub fn new(
         identity: Arc<Identity>,
         tls: Tls,
@@ -193,7 +200,7 @@ impl Context {
         Self::with_limits(identity, tls, peers, status, Limits::default())
     }
 
-    /// The same with other limits.
+    /// Creates the context with the given limits.
     pub fn with_limits(
         identity: Arc<Identity>,
         tls: Tls,
@@ -201,86 +208,96 @@ impl Context {
         status: watch::Receiver<NodeStatus>,
         limits: Limits,
     ) -> Result<Arc<Self>, ApiError> {
-        let open_relay = || Relay::open(Arc::clone(&identity), limits.joins_pending, limits.joins_a_node);
+        let open_relay = || Relay::open(Arc::clone(&identity), limits.joins_pending, limits.joins_per_node);
         let cluster = Arc::new(Cluster {
             node: identity.node.clone(),
             client: Client { tls: Arc::clone(&tls.client), port: identity.api_port },
-            masters: Masters::new(&identity.node, &identity.masters),
+            masters: MasterSelector::new(&identity.node, &identity.masters),
             relay: (identity.role == Role::Master).then(open_relay).transpose().map_err(ApiError::Relay)?,
         });
-        let depot = Depot::with_cluster(&identity.root, Arc::clone(&cluster));
-        let depot = Arc::new(depot.map_err(ApiError::Depot)?);
-        let turns = |count| Arc::new(Semaphore::new(count));
-        let (blobs, strangers_blobs) = (turns(limits.blobs), turns(limits.strangers_blobs));
-        let joins = Mutex::new(Bucket::new(limits.joins_a_second * 8, limits.joins_a_second, Instant::now()));
-        let agents = Agents::open(identity.paths().state().join("agents"));
-        let heard = watch::Sender::new(0);
-        let (probes, asked, listeners) =
-            (Semaphore::new(limits.probes), Mutex::new(None), Listeners::default());
+        let artifact_store = ArtifactStore::with_cluster(&identity.root, Arc::clone(&cluster));
+        let artifact_store = Arc::new(artifact_store.map_err(ApiError::ArtifactStore)?);
+        let semaphore = |count| Arc::new(Semaphore::new(count));
+        let (blobs, anonymous_blobs) = (semaphore(limits.blobs), semaphore(limits.anonymous_blobs));
+        let joins = Mutex::new(TokenBucket::new(
+            limits.joins_per_second * 8,
+            limits.joins_per_second,
+            Instant::now(),
+        ));
+        let agents = AgentBinaries::open(identity.paths().state().join("agents"));
+        let acknowledged = watch::Sender::new(0);
+        let (probes, preflight, listeners) =
+            (Semaphore::new(limits.probes), Mutex::new(None), ProbeListeners::default());
         Ok(Arc::new(Self {
             identity,
-            depot,
+            artifact_store,
             tls,
             peers,
             status,
             cluster,
             agents,
-            heard,
+            acknowledged,
             limits,
             blobs,
-            strangers_blobs,
+            anonymous_blobs,
             probes,
             joins,
-            asked,
+            preflight,
             listeners,
         }))
     }
 
-    /// The masters and the agent, as the newest manifest names them; and the masters that the node was told of when it was
-    /// last enrolled, since those of the manifest may all be lost.
-    pub fn adopt(&self, masters: &[Peer], agent: &Digest) {
-        let told = self.identity.masters.iter().filter(|peer| !masters.contains(peer));
-        self.cluster.masters.replace(&masters.iter().chain(told).cloned().collect::<Vec<_>>());
-        self.agents.adopt(agent);
+    /// Updates the masters and the agent binary from the newest manifest. The masters from the last
+    /// enrollment are kept as a fallback, because all masters in the manifest may be lost.
+    pub fn update_from_manifest(&self, masters: &[Peer], agent: &Digest) {
+        let enrolled = self.identity.masters.iter().filter(|peer| !masters.contains(peer));
+        self.cluster.masters.replace(&masters.iter().chain(enrolled).cloned().collect::<Vec<_>>());
+        self.agents.record(agent);
     }
 
-    /// The programs that machines which have not joined yet may ask for: the agent of this cluster and those before it, the one that
-    /// runs here, and the one that this machine began with.
-    pub fn agents(&self) -> BTreeSet<Digest> {
-        let runs = self.status.borrow().agent.clone();
-        self.agents.all().into_iter().chain(runs).chain(self.identity.agent.clone()).collect()
+    /// Returns the agent binaries that unauthenticated machines may download: the cluster's current and
+    /// recent versions, the one running here, and the one that this machine was installed with.
+    pub fn agent_binaries(&self) -> BTreeSet<Digest> {
+        let running = self.status.borrow().agent.clone();
+        self.agents.all().into_iter().chain(running).chain(self.identity.agent.clone()).collect()
     }
 
-    /// Ends when a status that was said after the first look at the node has been heard.
-    pub async fn is_heard(&self) {
-        // The sender lives as long as we do.
-        drop(self.heard.subscribe().wait_for(|number| *number > 0).await);
+    /// Waits until a master acknowledges a status that was reported after the node was first observed.
+    pub async fn wait_until_acknowledged(&self) {
+        // `wait_for` cannot fail, because `self` owns the sender.
+        drop(self.acknowledged.subscribe().wait_for(|number| *number > 0).await);
     }
 
-    /// What the machine is asked for, and whether nothing is on it yet: what others' questions about ports are answered from.
-    pub fn set_preflight(&self, asked: Option<Arc<Preflight>>, bare: bool) {
-        *lock(&self.asked) = asked.map(|preflight| (preflight, bare));
+    /// Sets the preflight requirements that are used to answer port probes. `bare` means that nothing is
+    /// installed yet.
+    pub fn set_preflight(&self, requirements: Option<Arc<Preflight>>, bare: bool) {
+        *lock(&self.preflight) = requirements.map(|preflight| (preflight, bare));
     }
 
     pub(crate) fn preflight(&self) -> Option<(Arc<Preflight>, bool)> {
-        lock(&self.asked).clone()
+        lock(&self.preflight).clone()
     }
 
-    /// Drops the blobs that nobody needs: not this node, whose own are `own`, and on a master none of those whose
-    /// manifests it relays. What has come within the hour stays.
-    pub fn collect(&self, own: &BTreeSet<Digest>) -> Result<(), DepotError> {
+    /// Removes unused blobs older than an hour. Keeps `own`, the agent binaries and, on a master, the blobs
+    /// of relayed manifests.
+    pub fn collect_garbage(&self, own: &BTreeSet<Digest>) -> Result<(), ArtifactStoreError> {
         let mut keep = own.clone();
-        keep.extend(self.agents());
+        keep.extend(self.agent_binaries());
         if let Some(relay) = &self.cluster.relay {
             keep.extend(relay.blobs());
         }
-        self.depot.collect(&keep, COLLECT_AGE)
+        self.artifact_store.collect_garbage(&keep, GC_MIN_AGE)
     }
 
-    /// On a master, drops the snapshots that manifests have named and none names for so long: they are data in the clear, and
-    /// were given to masters that lay nothing down, too.
-    pub fn drop_spent(&self, unnamed_for: Duration) -> Result<(), DepotError> {
-        let spent = self.cluster.relay.as_ref().map(|relay| relay.spent(unnamed_for)).unwrap_or_default();
-        self.depot.remove(&spent)
+    /// On a master, removes snapshots that no manifest has referenced for `unreferenced_for`. Snapshots are
+    /// unencrypted, and are also uploaded to masters that do not restore them.
+    pub fn remove_unused_snapshots(&self, unreferenced_for: Duration) -> Result<(), ArtifactStoreError> {
+        let unused = self
+            .cluster
+            .relay
+            .as_ref()
+            .map(|relay| relay.take_unused_snapshots(unreferenced_for))
+            .unwrap_or_default();
+        self.artifact_store.remove(&unused)
     }
 }

@@ -27,169 +27,183 @@ use crate::sync::lock;
 pub use fetch::FetchError;
 pub(crate) use writer::BlobWriter;
 
-/// How many blobs are fetched at a time.
-const AT_A_TIME: usize = 4;
-/// What a blob may have at most when its size was not told.
-const LARGEST: u64 = 64 << 30;
+/// The maximum number of concurrent downloads.
+const MAX_CONCURRENT_FETCHES: usize = 4;
+/// The size limit in bytes for a blob of unknown size.
+const MAX_BLOB_BYTES: u64 = 64 << 30;
 
-/// Why the depot did not take, give or drop something.
+/// Why an operation on the artifact store failed.
 #[derive(Debug, thiserror::Error)]
-pub enum DepotError {
-    /// A file or the folder could not be used.
+pub enum ArtifactStoreError {
+    /// A file system operation failed.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The bytes that came are not those of the digest.
-    #[error("the bytes that came have the sha256 {found}, and not {wanted}")]
+    /// The received data does not match the digest.
+    #[error("the received data has SHA-256 {found}, expected {expected}")]
     Digest {
-        /// The digest that was promised.
-        wanted: Digest,
-        /// The digest that they have.
+        /// The expected digest.
+        expected: Digest,
+        /// The digest of the received data.
         found: Digest,
     },
-    /// A blob that was whole when it came is so no more.
-    #[error("{digest} was damaged on this disk, and comes anew")]
+    /// A stored blob no longer matches its digest.
+    #[error("blob {digest} is corrupt on disk and will be downloaded again")]
     Damaged {
         /// The blob.
         digest: Digest,
     },
-    /// More or fewer bytes came than the blob has.
-    #[error("{came} bytes came for {digest}, which has {size}")]
+    /// The received data has the wrong size.
+    #[error("received {received} bytes for {digest}, expected {size}")]
     Size {
         /// The blob.
         digest: Digest,
-        /// How many bytes it has.
+        /// The expected size in bytes.
         size: u64,
-        /// How many came.
-        came: u64,
+        /// The number of bytes received.
+        received: u64,
     },
-    /// Text that is not a digest.
-    #[error("read the digest")]
+    /// The text is not a valid digest.
+    #[error("invalid digest")]
     Name(#[source] NameError),
-    /// The stream that should bring or take the bytes.
-    #[error("{what}")]
+    /// Reading the input or writing the output failed.
+    #[error("failed to {operation}")]
     Stream {
-        /// What was done.
-        what: &'static str,
-        /// What the system said.
+        /// The operation that failed, as a verb phrase.
+        operation: &'static str,
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-type Fetched = Option<Result<PathBuf, Arc<FetchError>>>;
+type FetchResult = Option<Result<PathBuf, Arc<FetchError>>>;
 
-/// The depot of this node.
+/// The artifact store of this node.
 #[derive(Debug)]
-pub struct Depot {
+pub struct ArtifactStore {
     dir: PathBuf,
     cluster: Option<Arc<Cluster>>,
-    under_way: Mutex<BTreeMap<Blob, watch::Receiver<Fetched>>>,
-    gate: Semaphore,
+    in_flight: Mutex<BTreeMap<Blob, watch::Receiver<FetchResult>>>,
+    fetch_permits: Semaphore,
 }
 
-impl Depot {
-    /// The depot under `root`, for taking and giving only.
-    pub fn open(root: &Path) -> Result<Self, DepotError> {
-        Self::make(root, None)
+impl ArtifactStore {
+    /// Opens the store under `root`, without the ability to fetch from other nodes.
+    pub fn open(root: &Path) -> Result<Self, ArtifactStoreError> {
+        Self::create(root, None)
     }
 
-    /// The depot under `root` that can also fetch; half files of an agent that died are removed.
-    pub(crate) fn with_cluster(root: &Path, cluster: Arc<Cluster>) -> Result<Self, DepotError> {
-        let depot = Self::make(root, Some(cluster))?;
-        depot.sweep()?;
-        Ok(depot)
+    /// Opens the store under `root` with fetching enabled, and removes partial files left by a crashed agent.
+    pub(crate) fn with_cluster(root: &Path, cluster: Arc<Cluster>) -> Result<Self, ArtifactStoreError> {
+        let store = Self::create(root, Some(cluster))?;
+        store.sweep()?;
+        Ok(store)
     }
 
-    fn make(root: &Path, cluster: Option<Arc<Cluster>>) -> Result<Self, DepotError> {
-        let dir = Paths::new(root).depot();
-        // What is restored comes through here, with all that a quorum store holds.
-        let closed = || {
+    fn create(root: &Path, cluster: Option<Arc<Cluster>>) -> Result<Self, ArtifactStoreError> {
+        let dir = Paths::new(root).artifact_store();
+        // The directory is private because restored snapshots, with all data of a quorum store, pass through
+        // it.
+        let create_private = || {
             fs::create_dir_all(&dir).and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o700)))
         };
-        closed().map_err(FileError::of("use", &dir))?;
-        Ok(Self { dir, cluster, under_way: Mutex::default(), gate: Semaphore::new(AT_A_TIME) })
+        create_private().map_err(FileError::context("use", &dir))?;
+        Ok(Self {
+            dir,
+            cluster,
+            in_flight: Mutex::default(),
+            fetch_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
+        })
     }
 
-    /// Where the blob is, or would be. Once there is a file, it is whole and verified.
+    /// Returns the path of a blob. If the file exists, it is complete and was verified.
     pub fn path(&self, digest: &Digest) -> PathBuf {
         self.dir.join(digest.to_string())
     }
 
-    /// Whether the blob is here.
+    /// Whether the store contains the blob.
     pub fn has(&self, digest: &Digest) -> bool {
         self.path(digest).is_file()
     }
 
-    /// All blobs that are here.
-    pub fn held(&self) -> BTreeSet<Digest> {
+    /// Lists the digests of all stored blobs.
+    pub fn digests(&self) -> BTreeSet<Digest> {
         let Ok(entries) = fs::read_dir(&self.dir) else { return BTreeSet::new() };
         entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
-    /// Takes a blob from `from`, verifying it as it comes; it is stored whole or not at all.
-    pub fn put(&self, digest: &Digest, from: &mut impl Read) -> Result<PathBuf, DepotError> {
-        let mut writer = self.take_in(digest, None)?;
+    /// Reads a blob from `from`, verifies it, and stores it atomically.
+    pub fn put(&self, digest: &Digest, from: &mut impl Read) -> Result<PathBuf, ArtifactStoreError> {
+        let mut writer = self.writer(digest, None)?;
         let mut buffer = vec![0; 256 * 1024];
         loop {
             match from.read(&mut buffer) {
                 Ok(0) => return writer.finish(),
                 Ok(count) => writer.write(&buffer[..count])?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(source) => return Err(DepotError::Stream { what: "read the blob", source }),
+                Err(source) => return Err(ArtifactStoreError::Stream { operation: "read the blob", source }),
             }
         }
     }
 
-    /// Where a blob is, after a look at each of its bytes. One that was damaged since it came is dropped, so that it comes anew.
-    pub(crate) fn whole(&self, digest: &Digest) -> Result<PathBuf, DepotError> {
+    /// Re-hashes a blob and returns its path. A corrupt blob is removed so that it is downloaded again.
+    pub(crate) fn verify(&self, digest: &Digest) -> Result<PathBuf, ArtifactStoreError> {
         let path = self.path(digest);
         if digest_of(&path)? == *digest {
             return Ok(path);
         }
         remove(&path)?;
-        Err(DepotError::Damaged { digest: digest.clone() })
+        Err(ArtifactStoreError::Damaged { digest: digest.clone() })
     }
 
-    /// Begins to take a blob of `size` bytes.
-    pub(crate) fn take_in(&self, digest: &Digest, size: Option<u64>) -> Result<BlobWriter, DepotError> {
-        BlobWriter::begin(&self.dir, digest, size.unwrap_or(LARGEST), size.is_some())
+    /// Starts writing a blob of `size` bytes.
+    pub(crate) fn writer(
+        &self,
+        digest: &Digest,
+        size: Option<u64>,
+    ) -> Result<BlobWriter, ArtifactStoreError> {
+        BlobWriter::begin(&self.dir, digest, size.unwrap_or(MAX_BLOB_BYTES), size.is_some())
     }
 
-    /// Makes sure that the blob is here: from a master, or from a node that has it. However many ask at a time, it
-    /// comes once; it goes on when those who asked do not wait any more.
+    /// Downloads a missing blob from a master or from another node that has it. Concurrent callers share one
+    /// download, which continues if they are cancelled.
     pub async fn fetch(self: &Arc<Self>, blob: &Blob) -> Result<PathBuf, Arc<FetchError>> {
         if self.has(&blob.digest) {
             return Ok(self.path(&blob.digest));
         }
-        let mut result = self.join_or_begin(blob);
+        let mut result = self.start_or_join_fetch(blob);
         match result.wait_for(Option::is_some).await.map(|done| done.clone()) {
             Ok(Some(done)) => done,
             Ok(None) | Err(_) => Err(Arc::new(FetchError::Stopped { digest: blob.digest.clone() })),
         }
     }
 
-    fn join_or_begin(self: &Arc<Self>, blob: &Blob) -> watch::Receiver<Fetched> {
-        let mut under_way = lock(&self.under_way);
-        if let Some(known) = under_way.get(blob) {
-            return known.clone();
+    fn start_or_join_fetch(self: &Arc<Self>, blob: &Blob) -> watch::Receiver<FetchResult> {
+        let mut in_flight = lock(&self.in_flight);
+        if let Some(existing) = in_flight.get(blob) {
+            return existing.clone();
         }
-        let (tell, result) = watch::channel(None);
-        under_way.insert(blob.clone(), result.clone());
-        let (depot, blob) = (Arc::clone(self), blob.clone());
+        let (sender, result) = watch::channel(None);
+        in_flight.insert(blob.clone(), result.clone());
+        let (store, blob) = (Arc::clone(self), blob.clone());
         tokio::spawn(async move {
-            let fetched = fetch::fetch(&depot, &blob).await.map_err(Arc::new);
-            lock(&depot.under_way).remove(&blob);
-            tell.send_replace(Some(fetched));
+            let fetched = fetch::fetch(&store, &blob).await.map_err(Arc::new);
+            lock(&store.in_flight).remove(&blob);
+            sender.send_replace(Some(fetched));
         });
         result
     }
 
-    /// Drops every blob that is not in `keep` and has been here for longer than `older_than`: what has just come is
-    /// often for a manifest that is still on its way.
-    pub fn collect(&self, keep: &BTreeSet<Digest>, older_than: Duration) -> Result<(), DepotError> {
-        for digest in self.held().difference(keep) {
+    /// Removes every blob that is not in `keep` and is older than `older_than`. A new blob often belongs to a
+    /// manifest that has not arrived yet.
+    pub fn collect_garbage(
+        &self,
+        keep: &BTreeSet<Digest>,
+        older_than: Duration,
+    ) -> Result<(), ArtifactStoreError> {
+        for digest in self.digests().difference(keep) {
             let path = self.path(digest);
-            let came = fs::metadata(&path).and_then(|meta| meta.modified());
-            let age = came.ok().and_then(|came| SystemTime::now().duration_since(came).ok());
+            let modified = fs::metadata(&path).and_then(|meta| meta.modified());
+            let age = modified.ok().and_then(|modified| SystemTime::now().duration_since(modified).ok());
             if age.is_some_and(|age| age >= older_than) {
                 remove(&path)?;
             }
@@ -197,15 +211,15 @@ impl Depot {
         Ok(())
     }
 
-    /// Drops these blobs, however long they have been here.
-    pub(crate) fn remove(&self, blobs: &BTreeSet<Digest>) -> Result<(), DepotError> {
+    /// Removes the given blobs regardless of their age.
+    pub(crate) fn remove(&self, blobs: &BTreeSet<Digest>) -> Result<(), ArtifactStoreError> {
         Ok(blobs.iter().try_for_each(|digest| remove(&self.path(digest)))?)
     }
 
-    /// Removes what takers that died have left. A taker that lives holds a lock on its file.
-    fn sweep(&self) -> Result<(), DepotError> {
+    /// Removes partial files of crashed writers. A live writer holds a lock on its file.
+    fn sweep(&self) -> Result<(), ArtifactStoreError> {
         let entries = fs::read_dir(&self.dir);
-        let entries = entries.map_err(FileError::of("use", &self.dir))?;
+        let entries = entries.map_err(FileError::context("use", &self.dir))?;
         let is_part = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "part");
         for path in entries.flatten().map(|entry| entry.path()).filter(is_part) {
             let Ok(file) = fs::File::open(&path) else { continue };
@@ -217,20 +231,23 @@ impl Depot {
     }
 }
 
-/// `depot put DIGEST`: takes the blob from `input`.
-pub fn put_command(root: &Path, digest: &str, input: &mut impl Read) -> Result<(), DepotError> {
-    let digest = digest.parse().map_err(DepotError::Name)?;
-    Depot::open(root)?.put(&digest, input).map(drop)
+/// Implements `artifact put DIGEST`: stores the blob read from `input`.
+pub fn put_command(root: &Path, digest: &str, input: &mut impl Read) -> Result<(), ArtifactStoreError> {
+    let digest = digest.parse().map_err(ArtifactStoreError::Name)?;
+    ArtifactStore::open(root)?.put(&digest, input).map(drop)
 }
 
-/// `depot has DIGEST...`: writes those that are missing, one a line.
-pub fn has_command(root: &Path, digests: &[String], out: &mut impl Write) -> Result<(), DepotError> {
-    let depot = Depot::open(root)?;
+/// Implements `artifact has DIGEST...`: prints the missing digests, one per line.
+pub fn has_command(root: &Path, digests: &[String], out: &mut impl Write) -> Result<(), ArtifactStoreError> {
+    let store = ArtifactStore::open(root)?;
     for digest in digests {
-        let digest: Digest = digest.parse().map_err(DepotError::Name)?;
-        if !depot.has(&digest) {
+        let digest: Digest = digest.parse().map_err(ArtifactStoreError::Name)?;
+        if !store.has(&digest) {
             let written = writeln!(out, "{digest}");
-            written.map_err(|source| DepotError::Stream { what: "write what is missing", source })?;
+            written.map_err(|source| ArtifactStoreError::Stream {
+                operation: "print the missing digests",
+                source,
+            })?;
         }
     }
     Ok(())

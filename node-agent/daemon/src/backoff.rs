@@ -7,34 +7,34 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 const FIRST: Duration = Duration::from_millis(200);
 const LONGEST: Duration = Duration::from_secs(3);
 
-/// Waits from 0.2 to 3 seconds, with chance in them so that nodes that failed together do not come back together.
+/// Delays from 0.2 to 3 seconds, with jitter so that nodes that failed together do not retry together.
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
     tries: u32,
 }
 
 impl Backoff {
-    /// What to wait before the next try.
+    /// Returns the delay before the next attempt.
     pub(crate) fn next(&mut self) -> Duration {
         let full = FIRST.saturating_mul(1 << self.tries.min(4)).min(LONGEST);
         self.tries += 1;
         // Between 70 and 100 percent.
-        full.mul_f64(0.7 + 0.3 * chance())
+        full.mul_f64(0.7 + 0.3 * random_fraction())
     }
 
-    /// It worked: begin anew with the shortest wait.
+    /// Resets to the shortest delay after a success.
     pub(crate) fn reset(&mut self) {
         self.tries = 0;
     }
 }
 
-/// From 0 to 1. Without random bytes it is 0: a jitter is no secret.
-fn chance() -> f64 {
+/// Returns a random number from 0 to 1, or 0 if the system RNG fails, which is acceptable for jitter.
+fn random_fraction() -> f64 {
     f64::from(random()) / f64::from(u32::MAX)
 }
 
-/// A number below `bound`, or 0.
-pub(crate) fn below(bound: usize) -> usize {
+/// Returns a random number below `bound`, or 0 if `bound` is 0.
+pub(crate) fn random_below(bound: usize) -> usize {
     usize::try_from(random()).unwrap_or_default() % bound.max(1)
 }
 
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_to_a_bound_and_begin_anew() {
+    fn delays_grow_to_a_limit_and_reset() {
         let mut backoff = Backoff::default();
         let waits: Vec<Duration> = (0..8).map(|_| backoff.next()).collect();
         assert!(waits[0] >= Duration::from_millis(140) && waits[0] <= FIRST, "{waits:?}");

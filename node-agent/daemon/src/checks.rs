@@ -1,6 +1,8 @@
-//! Runs the checks of what runs: often until they hold, then at their interval, each in its own time.
+//! Runs the health checks of running components, each in its own task: frequently until they pass, then at
+//! their interval.
 //!
-//! A check belongs to one start of its process, and of all that this stands on: results never outlive what they are about.
+//! A check result is tied to one invocation of the component and of its dependencies, so a restart discards
+//! it.
 
 pub(crate) mod assertion;
 mod history;
@@ -16,115 +18,116 @@ use rustls::ClientConfig;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use crate::backoff::below;
+use crate::backoff::random_below;
 use crate::clock::wall_clock;
-use assertion::Seen;
+use assertion::AssertionResult;
 use history::Change;
-pub use history::History;
+pub use history::CheckHistory;
 
-/// The first pause after a check that did not hold; it doubles.
-const QUICK: Duration = Duration::from_millis(200);
-/// The longest pause before a check has held once.
-const EAGER: Duration = Duration::from_secs(2);
+/// The first retry delay after a failed check. It doubles with each failure.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The longest retry delay for a check that has never passed.
+const MAX_STARTUP_DELAY: Duration = Duration::from_secs(2);
 
-/// A check that is due for one start of one process, and of what that stands on.
+/// A check to run against specific invocations of a component and its dependencies.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Due {
+pub struct ScheduledCheck {
     /// The check.
     pub check: Check,
-    /// Which start of the component's process, and of those of the node that it requires, through however many others;
-    /// `None` for a component without one.
+    /// The invocation IDs of the component and of its transitive dependencies on this node. The ID is `None`
+    /// for a component without a process.
     pub invocations: Invocations,
 }
 
-/// Which start of each process.
+/// The systemd invocation ID of each component, which changes at every start.
 pub type Invocations = BTreeMap<ComponentName, Option<String>>;
 
-/// What a check found.
+/// The result of one execution of a check.
 #[derive(Debug)]
-pub struct Found {
+pub struct CheckReport {
     key: Key,
-    number: u64,
+    task_id: u64,
     verdict: Verdict,
-    seen: String,
-    leads: bool,
+    output: String,
+    is_leader: bool,
 }
 
 type Key = (ComponentName, String);
 
-/// The checks that run.
+/// Owns the running check tasks and their latest results.
 #[derive(Debug)]
-pub struct Checks {
+pub struct CheckRunner {
     tls: Arc<ClientConfig>,
-    running: BTreeMap<Key, Running>,
-    history: History,
+    running: BTreeMap<Key, RunningCheck>,
+    history: CheckHistory,
     started: u64,
-    tell: mpsc::UnboundedSender<Found>,
-    told: mpsc::UnboundedReceiver<Found>,
+    sender: mpsc::UnboundedSender<CheckReport>,
+    receiver: mpsc::UnboundedReceiver<CheckReport>,
 }
 
 #[derive(Debug)]
-struct Running {
-    due: Due,
-    number: u64,
+struct RunningCheck {
+    scheduled: ScheduledCheck,
+    task_id: u64,
     task: AbortHandle,
     result: Option<CheckResult>,
 }
 
-impl Drop for Running {
+impl Drop for RunningCheck {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Checks {
-    /// None runs yet. With `https`, `tls` is what is shown and trusted.
-    pub fn new(tls: Arc<ClientConfig>, history: History) -> Self {
-        let (tell, told) = mpsc::unbounded_channel();
-        Self { tls, running: BTreeMap::new(), history, started: 0, tell, told }
+impl CheckRunner {
+    /// Creates a runner with no checks. `tls` is used for `https` checks.
+    pub fn new(tls: Arc<ClientConfig>, history: CheckHistory) -> Self {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self { tls, running: BTreeMap::new(), history, started: 0, sender, receiver }
     }
 
-    /// Runs exactly what is due: what runs already goes on, the rest is ended, and its results are forgotten.
-    pub fn sync(&mut self, due: Vec<(ComponentName, Due)>) {
+    /// Runs exactly the given checks. Unchanged checks keep running. All others are stopped and their results
+    /// discarded.
+    pub fn sync(&mut self, scheduled: Vec<(ComponentName, ScheduledCheck)>) {
         let mut before = std::mem::take(&mut self.running);
-        for (component, due) in due {
-            let key = (component, due.check.name.clone());
-            let same = before.remove(&key).filter(|running| running.due == due);
-            let running = same.unwrap_or_else(|| self.start(key.clone(), due));
+        for (component, scheduled) in scheduled {
+            let key = (component, scheduled.check.name.clone());
+            let same = before.remove(&key).filter(|running| running.scheduled == scheduled);
+            let running = same.unwrap_or_else(|| self.start(key.clone(), scheduled));
             self.running.insert(key, running);
         }
     }
 
-    /// Waits until a check found something.
-    pub async fn found(&mut self) -> Found {
-        match self.told.recv().await {
-            Some(found) => found,
-            // Cannot be: this end holds a sender itself.
+    /// Waits for the next check result.
+    pub async fn next_report(&mut self) -> CheckReport {
+        match self.receiver.recv().await {
+            Some(report) => report,
+            // Unreachable, because `self` holds a sender.
             None => std::future::pending().await,
         }
     }
 
-    /// Takes note of what a check found.
-    pub fn note(&mut self, found: Found) {
+    /// Records a check result, unless its task has been replaced.
+    pub fn record(&mut self, report: CheckReport) {
         let now = wall_clock();
-        let Some(running) = self.running.get_mut(&found.key).filter(|r| r.number == found.number) else {
+        let Some(running) = self.running.get_mut(&report.key).filter(|r| r.task_id == report.task_id) else {
             return;
         };
         let before = running.result.as_ref();
-        let changed = before.is_none_or(|result| result.verdict != found.verdict);
+        let changed = before.is_none_or(|result| result.verdict != report.verdict);
         let since = before.filter(|_| !changed).map_or(now, |result| result.since);
         if changed {
-            let (component, check) = &found.key;
-            tracing::info!(%component, check, verdict = %found.verdict, seen = found.seen, "check");
-            let change = Change { at: now, verdict: found.verdict, seen: found.seen.clone() };
-            self.history.note(format!("{component}/{check}"), change);
+            let (component, check) = &report.key;
+            tracing::info!(%component, check, verdict = %report.verdict, output = report.output, "check result changed");
+            let change = Change { at: now, verdict: report.verdict, output: report.output.clone() };
+            self.history.record(format!("{component}/{check}"), change);
         }
         running.result = Some(CheckResult {
-            verdict: found.verdict,
+            verdict: report.verdict,
             since,
             at: now,
-            seen: found.seen,
-            leads: found.leads,
+            output: report.output,
+            is_leader: report.is_leader,
         });
     }
 
@@ -144,43 +147,45 @@ impl Checks {
     ) -> BTreeMap<String, CheckResult> {
         let fresh = checks.iter().filter_map(|check| {
             let running = self.running.get(&(component.clone(), check.name.clone()))?;
-            let same = running.due.check == *check && running.due.invocations == *invocations;
+            let same = running.scheduled.check == *check && running.scheduled.invocations == *invocations;
             Some((check.name.clone(), running.result.clone().filter(|_| same)?))
         });
         fresh.collect()
     }
 
-    /// Whether some check that runs has not found anything yet.
+    /// Whether any running check has no result yet.
     pub fn is_pending(&self) -> bool {
         self.running.values().any(|running| running.result.is_none())
     }
 
-    /// Writes down the last changes of all checks.
+    /// Saves the check history to disk.
     pub fn save_history(&mut self) {
         self.history.save();
     }
 
-    fn start(&mut self, key: Key, due: Due) -> Running {
+    fn start(&mut self, key: Key, scheduled: ScheduledCheck) -> RunningCheck {
         self.started += 1;
-        let number = self.started;
-        let run = keep_checking(key, number, due.check.clone(), Arc::clone(&self.tls), self.tell.clone());
-        Running { due, number, task: tokio::spawn(run).abort_handle(), result: None }
+        let task_id = self.started;
+        let run =
+            keep_checking(key, task_id, scheduled.check.clone(), Arc::clone(&self.tls), self.sender.clone());
+        RunningCheck { scheduled, task_id, task: tokio::spawn(run).abort_handle(), result: None }
     }
 }
 
 async fn keep_checking(
     key: Key,
-    number: u64,
+    task_id: u64,
     check: Check,
     tls: Arc<ClientConfig>,
-    tell: mpsc::UnboundedSender<Found>,
+    sender: mpsc::UnboundedSender<CheckReport>,
 ) {
-    let patience = Duration::from_secs(check.timeout.into());
-    let mut pace = Pace::new(Duration::from_secs(check.every.into()));
+    let timeout = Duration::from_secs(check.timeout.into());
+    let mut interval = CheckInterval::new(Duration::from_secs(check.every.into()));
     loop {
-        let Seen { verdict, text, leads } = assertion::look(Some(&tls), &check.assert, patience).await;
-        let pause = pace.after(verdict == Verdict::Ok);
-        if tell.send(Found { key: key.clone(), number, verdict, seen: text, leads }).is_err() {
+        let AssertionResult { verdict, text, is_leader } =
+            assertion::evaluate(Some(&tls), &check.assert, timeout).await;
+        let pause = interval.after(verdict == Verdict::Ok);
+        if sender.send(CheckReport { key: key.clone(), task_id, verdict, output: text, is_leader }).is_err() {
             return;
         }
         tokio::time::sleep(jittered(pause)).await;
@@ -189,34 +194,38 @@ async fn keep_checking(
 
 /// How long to wait before a check is run again.
 #[derive(Debug)]
-struct Pace {
+struct CheckInterval {
     every: Duration,
-    held_once: bool,
+    passed_once: bool,
     next: Duration,
 }
 
-impl Pace {
+impl CheckInterval {
     fn new(every: Duration) -> Self {
-        Self { every, held_once: false, next: QUICK }
+        Self { every, passed_once: false, next: FIRST_RETRY_DELAY }
     }
 
     fn after(&mut self, ok: bool) -> Duration {
         if ok {
-            self.held_once = true;
-            self.next = QUICK;
+            self.passed_once = true;
+            self.next = FIRST_RETRY_DELAY;
             return self.every;
         }
-        let most = if self.held_once { Duration::from_secs(FAILING_CHECK_SECONDS.into()) } else { EAGER };
-        let most = most.min(self.every);
-        let pause = self.next.min(most);
-        self.next = self.next.saturating_mul(2).min(most);
+        let limit = if self.passed_once {
+            Duration::from_secs(FAILING_CHECK_SECONDS.into())
+        } else {
+            MAX_STARTUP_DELAY
+        };
+        let limit = limit.min(self.every);
+        let pause = self.next.min(limit);
+        self.next = self.next.saturating_mul(2).min(limit);
         pause
     }
 }
 
-/// A tenth more or less, so that a thousand nodes do not ask the same thing in the same instant.
+/// Varies a delay by ±10%, so that many nodes do not run the same check at the same instant.
 fn jittered(pause: Duration) -> Duration {
-    let permille = 900 + u32::try_from(below(200)).unwrap_or(100);
+    let permille = 900 + u32::try_from(random_below(200)).unwrap_or(100);
     pause * permille / 1000
 }
 
@@ -233,13 +242,13 @@ mod tests {
             assert: Assertion::Exec(vec!["test".to_owned(), "-e".to_owned(), path.display().to_string()]),
             every,
             timeout: 5,
-            for_changes: false,
+            upgrade_gate: false,
         }
     }
 
-    fn due(path: &Path, invocation: &str) -> Vec<(ComponentName, Due)> {
-        let due = Due { check: check(path, 30), invocations: started(invocation) };
-        vec![("etcd".parse().unwrap(), due)]
+    fn scheduled(path: &Path, invocation: &str) -> Vec<(ComponentName, ScheduledCheck)> {
+        let scheduled = ScheduledCheck { check: check(path, 30), invocations: started(invocation) };
+        vec![("etcd".parse().unwrap(), scheduled)]
     }
 
     fn started(invocation: &str) -> Invocations {
@@ -247,24 +256,24 @@ mod tests {
         [("etcd".parse().unwrap(), Some("always the same".to_owned())), below].into()
     }
 
-    /// An agent's checks, with what the one before it has left in a file.
-    fn checks(history: &Path) -> Checks {
+    /// Creates a runner that loads its history from `history`.
+    fn checks(history: &Path) -> CheckRunner {
         let roots = rustls::RootCertStore::empty();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let tls = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
-        Checks::new(tls, History::open(history.to_owned()))
+        CheckRunner::new(tls, CheckHistory::open(history.to_owned()))
     }
 
     #[test]
-    fn the_pace_is_quick_until_it_holds_and_calm_then() {
-        let mut pace = Pace::new(Duration::from_secs(10));
-        let millis = |pace: &mut Pace, ok| pace.after(ok).as_millis();
-        let eager: Vec<_> = (0..6).map(|_| millis(&mut pace, false)).collect();
+    fn checks_retry_quickly_until_they_pass() {
+        let mut interval = CheckInterval::new(Duration::from_secs(10));
+        let millis = |interval: &mut CheckInterval, ok| interval.after(ok).as_millis();
+        let eager: Vec<_> = (0..6).map(|_| millis(&mut interval, false)).collect();
         assert_eq!(eager, [200, 400, 800, 1600, 2000, 2000]);
-        assert_eq!(millis(&mut pace, true), 10_000);
-        let failing: Vec<_> = (0..7).map(|_| millis(&mut pace, false)).collect();
+        assert_eq!(millis(&mut interval, true), 10_000);
+        let failing: Vec<_> = (0..7).map(|_| millis(&mut interval, false)).collect();
         assert_eq!(failing, [200, 400, 800, 1600, 3200, 6400, 10_000]);
         for _ in 0..100 {
             let pause = jittered(Duration::from_secs(10));
@@ -274,71 +283,71 @@ mod tests {
 
     #[test]
     fn a_failing_check_is_retried_sooner_than_its_long_interval() {
-        let mut pace = Pace::new(Duration::from_mins(5));
-        assert_eq!(pace.after(true), Duration::from_mins(5));
-        assert_eq!((0..20).map(|_| pace.after(false)).max(), Some(Duration::from_secs(30)));
+        let mut interval = CheckInterval::new(Duration::from_mins(5));
+        assert_eq!(interval.after(true), Duration::from_mins(5));
+        assert_eq!((0..20).map(|_| interval.after(false)).max(), Some(Duration::from_secs(30)));
     }
 
     #[tokio::test]
-    async fn results_come_change_and_end_with_the_process() {
+    async fn results_update_and_are_discarded_when_the_process_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("there");
         let etcd: ComponentName = "etcd".parse().unwrap();
         let mut checks = checks(&dir.path().join("history.json"));
-        checks.sync(due(&path, "one"));
+        checks.sync(scheduled(&path, "one"));
         assert!(checks.is_pending());
-        let found = checks.found().await;
-        checks.note(found);
+        let found = checks.next_report().await;
+        checks.record(found);
         assert!(!checks.is_pending());
         let first = checks.results(&etcd)["file"].clone();
         let fresh = |check: &Check, invocation: &str| {
             checks.fresh_results(&etcd, std::slice::from_ref(check), &started(invocation))
         };
         assert_eq!(fresh(&check(&path, 30), "one").len(), 1);
-        assert_eq!(fresh(&check(&path, 30), "two").len(), 0, "what it stands on was started anew");
+        assert_eq!(fresh(&check(&path, 30), "two").len(), 0, "a dependency was restarted");
         assert_eq!(fresh(&check(&path, 31), "one").len(), 0, "another check of the same name");
         assert_eq!(first.verdict, Verdict::Warning);
         fs::write(&path, "").unwrap();
-        checks.sync(due(&path, "one"));
+        checks.sync(scheduled(&path, "one"));
         while checks.results(&etcd)["file"].verdict != Verdict::Ok {
-            let found = checks.found().await;
-            checks.note(found);
+            let found = checks.next_report().await;
+            checks.record(found);
         }
         assert!(checks.results(&etcd)["file"].since >= first.since);
-        let stale = Found {
+        let stale = CheckReport {
             key: (etcd.clone(), "file".to_owned()),
-            number: 1,
+            task_id: 1,
             verdict: Verdict::Critical,
-            seen: String::new(),
-            leads: false,
+            output: String::new(),
+            is_leader: false,
         };
-        checks.sync(due(&path, "two"));
-        assert!(checks.results(&etcd).is_empty(), "another start has no results yet");
-        checks.note(stale);
-        assert!(checks.results(&etcd).is_empty(), "what an ended check found is not taken");
+        checks.sync(scheduled(&path, "two"));
+        assert!(checks.results(&etcd).is_empty(), "a new invocation has no results yet");
+        checks.record(stale);
+        assert!(checks.results(&etcd).is_empty(), "a result from a stopped check is ignored");
         checks.sync(Vec::new());
         assert!(checks.running.is_empty());
     }
 
     #[tokio::test]
-    async fn what_became_of_checks_is_known_after_a_restart_and_begins_anew_where_it_cannot_be_read() {
+    async fn history_survives_a_restart_and_resets_if_corrupt() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, kept) = (dir.path().join("there"), dir.path().join("history.json"));
-        let life = || async {
-            let mut checks = checks(&kept);
-            checks.sync(due(&path, "one"));
-            let found = checks.found().await;
-            checks.note(found);
+        let (path, history_path) = (dir.path().join("there"), dir.path().join("history.json"));
+        let run_agent = || async {
+            let mut checks = checks(&history_path);
+            checks.sync(scheduled(&path, "one"));
+            let found = checks.next_report().await;
+            checks.record(found);
             checks.save_history();
-            let text: serde_json::Value = serde_json::from_slice(&fs::read(&kept).unwrap()).unwrap();
+            let text: serde_json::Value = serde_json::from_slice(&fs::read(&history_path).unwrap()).unwrap();
             let changes = text["etcd/file"].as_array().unwrap().iter();
             changes.map(|change| change["verdict"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
         };
-        assert_eq!(life().await, ["warning"]);
-        assert_eq!(life().await, ["warning"], "what is found again is no change");
+        assert_eq!(run_agent().await, ["warning"]);
+        assert_eq!(run_agent().await, ["warning"], "an unchanged verdict is not recorded again");
         fs::write(&path, "").unwrap();
-        assert_eq!(life().await, ["warning", "ok"]);
-        fs::write(&kept, "{\"etcd/file\": [{").unwrap();
-        assert_eq!(life().await, ["ok"]);
+        assert_eq!(run_agent().await, ["warning", "ok"]);
+        fs::write(&history_path, "{\"etcd/file\": [{").unwrap();
+        assert_eq!(run_agent().await, ["ok"]);
     }
 }

@@ -16,9 +16,9 @@ use rustls_pki_types::ServerName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::http::{Answer, Endpoint, HttpError, Link, within};
+use crate::http::{Endpoint, HttpConnection, HttpError, HttpResponse, with_timeout};
 
-pub(crate) use masters::Masters;
+pub(crate) use masters::MasterSelector;
 
 /// The default limit for a response body, in bytes.
 const RESPONSE_LIMIT: usize = 64 * 1024;
@@ -35,15 +35,16 @@ impl Client {
     pub(crate) fn endpoint(&self, peer: &Peer) -> Result<Endpoint, HttpError> {
         let name = node_dns(&peer.name);
         let server = ServerName::try_from(name.clone());
-        let server = server.map_err(|_| HttpError::Url { url: name, reason: "it is no TLS name" })?;
-        Ok(Endpoint::of_agent(&self.tls, SocketAddr::new(peer.address, self.port), server))
+        let server =
+            server.map_err(|_| HttpError::Url { url: name, reason: "not a valid TLS server name" })?;
+        Ok(Endpoint::for_agent(&self.tls, SocketAddr::new(peer.address, self.port), server))
     }
 
     /// Makes one call on a new connection. A status other than 2xx is an error.
-    pub(crate) async fn call(&self, peer: &Peer, call: Call<'_>) -> Result<Answer, HttpError> {
-        let answer = Connection::default().call(self, peer, call).await?;
-        check_status(self.endpoint(peer)?.name(), &answer)?;
-        Ok(answer)
+    pub(crate) async fn call(&self, peer: &Peer, call: Call<'_>) -> Result<HttpResponse, HttpError> {
+        let response = Connection::default().call(self, peer, call).await?;
+        check_status(self.endpoint(peer)?.name(), &response)?;
+        Ok(response)
     }
 
     /// Like [`Self::call`], and parses the response as JSON.
@@ -52,25 +53,26 @@ impl Client {
         peer: &Peer,
         call: Call<'_>,
     ) -> Result<T, HttpError> {
-        let answer = Connection::default().call(self, peer, call).await?;
-        parse_json(self.endpoint(peer)?.name(), &answer)
+        let response = Connection::default().call(self, peer, call).await?;
+        parse_json(self.endpoint(peer)?.name(), &response)
     }
 }
 
 /// Parses the body of a 2xx response. `to` names the server in errors.
-pub(crate) fn parse_json<T: DeserializeOwned>(to: &str, answer: &Answer) -> Result<T, HttpError> {
-    check_status(to, answer)?;
-    serde_json::from_slice(&answer.body).map_err(|source| HttpError::Answer { to: to.to_owned(), source })
+pub(crate) fn parse_json<T: DeserializeOwned>(to: &str, response: &HttpResponse) -> Result<T, HttpError> {
+    check_status(to, response)?;
+    serde_json::from_slice(&response.body)
+        .map_err(|source| HttpError::InvalidResponse { to: to.to_owned(), source })
 }
 
 /// Turns a response other than 2xx into an error with the server's message.
-pub(crate) fn check_status(to: &str, answer: &Answer) -> Result<(), HttpError> {
-    if (200..300).contains(&answer.status) {
+pub(crate) fn check_status(to: &str, response: &HttpResponse) -> Result<(), HttpError> {
+    if (200..300).contains(&response.status) {
         return Ok(());
     }
-    let message = serde_json::from_slice(&answer.body).map(|body: WireError| body.error);
-    let error = message.unwrap_or_else(|_| "(nothing else)".to_owned());
-    Err(HttpError::Status { to: to.to_owned(), status: answer.status, error })
+    let message = serde_json::from_slice(&response.body).map(|body: WireError| body.error);
+    let error = message.unwrap_or_else(|_| "(no error message)".to_owned());
+    Err(HttpError::Status { to: to.to_owned(), status: response.status, error })
 }
 
 /// A request and the limits for its response.
@@ -102,7 +104,7 @@ impl<'a> Call<'a> {
 /// A connection that is opened on first use, and reused while the calls go to the same peer.
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
-    open: Option<(Peer, Link)>,
+    open: Option<(Peer, HttpConnection)>,
 }
 
 impl Connection {
@@ -112,18 +114,18 @@ impl Connection {
         client: &Client,
         peer: &Peer,
         call: Call<'_>,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<HttpResponse, HttpError> {
         let endpoint = client.endpoint(peer)?;
         // Taken out, so that a failed or cancelled call leaves no half-used connection behind.
         let open = self.open.take().filter(|(to, link)| to == peer && link.is_open());
-        within(call.timeout, endpoint.name(), async {
+        with_timeout(call.timeout, endpoint.name(), async {
             let mut link = match open {
                 Some((_, link)) => link,
-                None => Link::open(&endpoint).await?,
+                None => HttpConnection::open(&endpoint).await?,
             };
-            let answer = link.ask(call.method, call.path, call.body, call.limit).await?;
+            let response = link.round_trip(call.method, call.path, call.body, call.limit).await?;
             self.open = Some((peer.clone(), link));
-            Ok(answer)
+            Ok(response)
         })
         .await
     }

@@ -9,7 +9,7 @@ use castrum_model::names::{Digest, NodeName};
 use futures_util::future::join_all;
 use tracing::debug;
 
-use crate::client::{Call, Client, Masters};
+use crate::client::{Call, Client, MasterSelector};
 use crate::error::chain;
 use crate::relay::Relay;
 
@@ -24,7 +24,7 @@ pub(crate) struct Cluster {
     /// The name of this node.
     pub(crate) node: NodeName,
     pub(crate) client: Client,
-    pub(crate) masters: Masters,
+    pub(crate) masters: MasterSelector,
     /// Present on masters only.
     pub(crate) relay: Option<Relay>,
 }
@@ -40,7 +40,7 @@ impl Cluster {
         for response in join_all(requests).await {
             match response {
                 Ok(nodes) => all.extend(nodes),
-                Err(error) => debug!(error = chain(&error), "a master does not list nodes"),
+                Err(error) => debug!(error = chain(&error), "failed to list nodes from a master"),
             }
         }
         all.retain(|peer| peer.name != self.node);
@@ -64,7 +64,7 @@ impl Cluster {
             match self.client.json(master, Call::get(&path, HOLDERS_TIMEOUT)).await {
                 Ok(peers) => return peers,
                 Err(error) => {
-                    debug!(master = %master.name, error = chain(&error), "did not say who has a blob")
+                    debug!(master = %master.name, error = chain(&error), "failed to query which nodes have a blob");
                 }
             }
         }

@@ -20,102 +20,104 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castrum_agent_core::{
-    Action, BakeOutcome, ComponentObservation, HeldFacts, NodeMachine, Now, Observation, Rejection, Round,
+    Action, BakeOutcome, ComponentFacts, ComponentObservation, NodeMachine, Now, Observation, Rejection,
+    Round,
 };
 use castrum_model::availability::Availability;
 use castrum_model::call::Call;
 use castrum_model::manifest::{ComponentManifest, Manifest, SignedManifest};
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
-use castrum_model::preflight::Measures;
+use castrum_model::preflight::Measurements;
 use castrum_model::status::NodeStatus;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::actions::Actor;
+use crate::actions::ActionExecutor;
 use crate::actions::facts::probe;
-use crate::checks::{Checks, Due, History, Invocations};
+use crate::checks::{CheckHistory, CheckRunner, Invocations, ScheduledCheck};
 use crate::clock::{monotonic, wall_clock};
 use crate::error::chain;
 use crate::host::files::FileError;
-use crate::self_update::trial::Succession;
+use crate::self_update::trial::SelfUpdateState;
 use crate::state_file::{StateFile, StateFileError};
-use agent_update::Successor;
+use agent_update::PendingUpdate;
 use journal::read_journal;
-pub use peers::Peers;
+pub use peers::PeerHandler;
 use status::StatusPublisher;
 pub use status::first_status;
-use workload::Workload;
+use workload::WorkloadCounter;
 
 /// The pause after a failed round, in milliseconds.
 const RETRY_ROUND_MS: u64 = 5_000;
 /// How often a master deletes unused blobs while its manifest does not change, in milliseconds.
 const COLLECT_EVERY_MS: u64 = 3_600_000;
-/// How long a snapshot is kept after no manifest names it any more. Another node may be about to restore from it.
+/// How long a snapshot is kept after the last manifest stops referencing it. Another node may be about to
+/// restore from it.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
 
 /// Why a round failed.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
-    #[error("look at the node")]
+    #[error("failed to observe the node")]
     Observe(#[from] FileError),
-    #[error("write down what happened")]
+    #[error("failed to save the node state")]
     Save(#[from] StateFileError),
 }
 
-/// An action that has ended.
+/// An action that has finished.
 #[derive(Debug)]
-struct Ended {
+struct FinishedAction {
     action: Action,
     /// A preflight returns its measurements.
-    result: Result<Option<Measures>, String>,
+    result: Result<Option<Measurements>, String>,
 }
 
 /// The node's main loop.
 #[derive(Debug)]
 pub struct Converger {
-    actor: Arc<Actor>,
+    executor: Arc<ActionExecutor>,
     machine: NodeMachine<StateFile>,
-    checks: Checks,
+    checks: CheckRunner,
     journal_reads: JoinSet<(ComponentName, Vec<String>)>,
-    workload: Workload,
+    workload: WorkloadCounter,
     status: StatusPublisher,
     accepted: watch::Sender<Option<Arc<Manifest>>>,
-    succession: Succession,
-    successor: Option<Successor>,
-    ended: mpsc::UnboundedReceiver<Ended>,
-    tell: mpsc::UnboundedSender<Ended>,
+    self_update: SelfUpdateState,
+    pending_update: Option<PendingUpdate>,
+    finished: mpsc::UnboundedReceiver<FinishedAction>,
+    finished_sender: mpsc::UnboundedSender<FinishedAction>,
     /// The generation that blobs were collected for, and when.
     collected: (u64, Timestamp),
     /// Whether new credentials were installed. The agent must restart to use them.
-    equipped: bool,
+    credentials_changed: bool,
 }
 
 impl Converger {
     /// A loop that continues from the machine's saved state. It sends each manifest that it converges to through `accepted`.
     pub fn new(
-        actor: Arc<Actor>,
+        executor: Arc<ActionExecutor>,
         mut machine: NodeMachine<StateFile>,
-        succession: Succession,
+        self_update: SelfUpdateState,
         status: watch::Sender<NodeStatus>,
         accepted: watch::Sender<Option<Arc<Manifest>>>,
     ) -> Self {
-        let (tell, ended) = mpsc::unbounded_channel();
-        let history = History::open(actor.paths.history());
+        let (finished_sender, finished) = mpsc::unbounded_channel();
+        let history = CheckHistory::open(executor.paths.history());
         machine.start(&status.borrow(), monotonic());
         let converger = Self {
-            checks: Checks::new(Arc::clone(&actor.tls.components), history),
-            workload: Workload::new(Arc::clone(&actor.tls.components)),
-            status: StatusPublisher::new(actor.paths.clone(), status),
-            actor,
+            checks: CheckRunner::new(Arc::clone(&executor.tls.components), history),
+            workload: WorkloadCounter::new(Arc::clone(&executor.tls.components)),
+            status: StatusPublisher::new(executor.paths.clone(), status),
+            executor,
             machine,
             journal_reads: JoinSet::new(),
             accepted,
-            succession,
-            successor: None,
-            ended,
-            tell,
+            self_update,
+            pending_update: None,
+            finished,
+            finished_sender,
             collected: (0, Timestamp(0)),
-            equipped: false,
+            credentials_changed: false,
         };
         converger.announce_manifest();
         converger
@@ -128,38 +130,38 @@ impl Converger {
         stop: impl Future<Output = ()>,
     ) {
         let mut stop = std::pin::pin!(stop);
-        let systemd = self.actor.systemd.clone();
+        let systemd = self.executor.systemd.clone();
         loop {
             let wake = instant(self.round());
             tokio::select! {
                 () = &mut stop => return,
                 Ok(()) = manifests.changed() => {
                     let offered = manifests.borrow_and_update().clone();
-                    if let Some(signed) = offered && !self.yields_to(&signed) {
+                    if let Some(signed) = offered && !self.start_update_if_needed(&signed) {
                         self.accept(signed);
                     }
                 }
                 () = systemd.changed() => {}
-                Some(ended) = self.ended.recv() => self.finish(ended),
-                turn = agent_update::turn(&mut self.successor) => {
-                    if self.turned(turn) {
+                Some(finished) = self.finished.recv() => self.finish(finished),
+                event = agent_update::next_event(&mut self.pending_update) => {
+                    if self.handle_update_event(event) {
                         return;
                     }
                 }
-                found = self.checks.found() => self.checks.note(found),
+                report = self.checks.next_report() => self.checks.record(report),
                 Some(read) = self.journal_reads.join_next() => {
                     if let Ok((component, log)) = read {
                         self.machine.set_log(&component, log);
                     }
                 }
-                (component, count) = self.workload.counted() => self.workload.note(&component, count),
+                (component, count) = self.workload.next_count() => self.workload.record(&component, count),
                 () = tokio::time::sleep_until(wake.into()) => {}
             }
-            while let Ok(ended) = self.ended.try_recv() {
-                self.finish(ended);
+            while let Ok(finished) = self.finished.try_recv() {
+                self.finish(finished);
             }
-            if self.equipped {
-                tracing::info!("is started anew with other credentials");
+            if self.credentials_changed {
+                tracing::info!("restarting to use new credentials");
                 return;
             }
         }
@@ -174,25 +176,29 @@ impl Converger {
                 self.announce_manifest();
             }
             Ok(false) => {}
-            // The installer publishes a manifest for this machine once it has heard from it.
+            // The CLI publishes a manifest for this machine after its first heartbeat.
             Err(rejection @ Rejection::OtherMachine(_)) => {
-                tracing::info!(generation, refusal = chain(&rejection), "passed over a manifest");
+                tracing::info!(
+                    generation,
+                    reason = chain(&rejection),
+                    "ignored a manifest for another machine"
+                );
             }
             Err(rejection) => {
-                tracing::error!(generation, refusal = chain(&rejection), "refused a manifest");
+                tracing::error!(generation, reason = chain(&rejection), "rejected a manifest");
                 self.status.manifest_failed(chain(&rejection));
             }
         }
     }
 
-    /// Tells the API and the systemd client about a change of the manifest or of the installed components.
+    /// Passes the accepted manifest to the API server, and tells the systemd client which components to watch.
     fn announce_manifest(&self) {
         let Some(manifest) = self.machine.manifest() else { return };
-        self.actor.context.adopt(&manifest.masters, &manifest.agent.digest);
+        self.executor.context.update_from_manifest(&manifest.masters, &manifest.agent.digest);
         let bare = self.machine.state().components.is_empty();
-        self.actor.context.set_preflight(manifest.preflight.clone(), bare);
+        self.executor.context.set_preflight(manifest.preflight.clone(), bare);
         self.accepted.send_replace(Some(Arc::clone(manifest)));
-        self.actor.systemd.watch(self.machine.watched_components());
+        self.executor.systemd.watch(self.machine.watched_components());
     }
 
     /// Runs one round. Returns when to run the next one, unless an event comes first.
@@ -202,12 +208,12 @@ impl Converger {
             self.accept(signed);
         }
         let Some(manifest) = self.machine.manifest().cloned() else {
-            self.status.report_blobs(self.actor.context.depot.held());
+            self.status.report_blobs(self.executor.context.artifact_store.digests());
             return self.machine.retry_unsaved_at();
         };
         let result = self.converge(manifest, now).map_err(|error| chain(&error));
         let wake_at = result.clone().unwrap_or_else(|error| {
-            tracing::error!(error, "cannot converge");
+            tracing::error!(error, "failed to converge");
             Some(now.monotonic.plus(RETRY_ROUND_MS))
         });
         self.status.round_ended(result.err());
@@ -215,22 +221,27 @@ impl Converger {
     }
 
     fn converge(&mut self, manifest: Arc<Manifest>, now: Now) -> Result<Option<Timestamp>, RoundError> {
-        let systemd = &self.actor.systemd;
+        let systemd = &self.executor.systemd;
         self.machine.resolve_starts(|name| systemd.is_fresh(name).then(|| systemd.snapshot(name)))?;
-        if let Err(error) = self.actor.context.drop_spent(SNAPSHOT_GRACE) {
-            tracing::warn!(error = chain(&error), "cannot drop the snapshots of restores that are over");
+        if let Err(error) = self.executor.context.remove_unused_snapshots(SNAPSHOT_GRACE) {
+            tracing::warn!(error = chain(&error), "failed to remove the snapshots of finished restores");
         }
         let (generation, observation) = (manifest.generation, self.observe(manifest)?);
         let Some(round) = self.machine.reconcile(observation, now)? else {
-            let why = self.machine.state().fell_back.as_ref().map(|rollback| rollback.why.to_string());
-            tracing::error!(generation, why, "went back to what ran before");
+            let reason =
+                self.machine.state().rolled_back.as_ref().map(|rollback| rollback.reason.to_string());
+            tracing::error!(generation, reason, "rolled back to the previous release");
             self.announce_manifest();
             return Ok(Some(now.monotonic));
         };
         match &round.bake {
-            Some(BakeOutcome::Passed) => tracing::info!(generation, "the change is good"),
-            Some(BakeOutcome::Stays(why)) => {
-                tracing::error!(generation, why = why.to_string(), "there is no way back to what ran before");
+            Some(BakeOutcome::Passed) => tracing::info!(generation, "the change passed its bake time"),
+            Some(BakeOutcome::FailedIrreversibly(reason)) => {
+                tracing::error!(
+                    generation,
+                    reason = reason.to_string(),
+                    "the change failed and cannot be rolled back"
+                );
             }
             _ => {}
         }
@@ -244,13 +255,13 @@ impl Converger {
             }
         }
         self.workload.sync(&workloads_to_count(&round));
-        self.checks.sync(self.due_checks(&round));
+        self.checks.sync(self.scheduled_checks(&round));
         self.collect_relayed_blobs(&round, now.monotonic);
 
         let pending = self.checks.is_pending() || self.workload.is_pending();
         let warm_up_until = self.machine.warming_up(&round, pending, now.monotonic);
         if warm_up_until.is_none() {
-            self.status.report(&self.machine, &round, self.actor.systemd.is_connected());
+            self.status.report(&self.machine, &round, self.executor.systemd.is_connected());
             self.checks.save_history();
         }
         Ok(round.wake_at.into_iter().chain(warm_up_until).min())
@@ -262,13 +273,14 @@ impl Converger {
             let checks = component.map_or_else(BTreeMap::new, |component| {
                 self.checks.fresh_results(&name, &component.checks, &self.invocations(&manifest, component))
             });
-            let (unit, workload) = (self.actor.systemd.snapshot(&name), self.workload.of(&name));
+            let (unit, workload) = (self.executor.systemd.snapshot(&name), self.workload.latest(&name));
             (name, ComponentObservation { unit, checks, workload })
         };
         let components = self.machine.watched_components().into_iter().map(observe).collect();
-        let mut files = probe(&self.actor.paths, &manifest)?;
-        files.blobs = self.actor.context.depot.held();
-        files.pinned = self.actor.context.agents().into_iter().chain(self.coming()).collect();
+        let mut files = probe(&self.executor.paths, &manifest)?;
+        files.blobs = self.executor.context.artifact_store.digests();
+        files.pinned =
+            self.executor.context.agent_binaries().into_iter().chain(self.pending_agent()).collect();
         Ok(Observation { manifest, files, components, reading_logs: !self.journal_reads.is_empty() })
     }
 
@@ -278,28 +290,30 @@ impl Converger {
         let binds_ports = matches!(action, Action::Start { .. } | Action::Restart { .. })
             || action.joins(manifest).is_some();
         if let Some(component) = action.component().filter(|_| binds_ports) {
-            self.actor.context.listeners.close(component);
+            self.executor.context.listeners.close(component);
         }
         if matches!(action, Action::Activate { .. }) {
             self.announce_manifest();
         }
         tracing::info!(component = action.component().map(tracing::field::display), "{}", action.as_str());
-        let (actor, manifest, action, tell) =
-            (Arc::clone(&self.actor), Arc::clone(manifest), action.clone(), self.tell.clone());
+        let (executor, manifest, action, finished_sender) =
+            (Arc::clone(&self.executor), Arc::clone(manifest), action.clone(), self.finished_sender.clone());
         tokio::spawn(async move {
             let result = match &action {
-                Action::Preflight { bare, .. } => actor.measure(&manifest, *bare).await.map(Some),
-                _ => actor.perform(&manifest, &action).await.map(|()| None),
+                Action::Preflight { is_fresh: bare, .. } => {
+                    executor.measure(&manifest, *bare).await.map(Some)
+                }
+                _ => executor.perform(&manifest, &action).await.map(|()| None),
             };
             let result = result.map_err(|error| chain(&error));
-            // The loop is gone only when the agent ends.
-            drop(tell.send(Ended { action, result }));
+            // Sending fails only when the agent is shutting down.
+            drop(finished_sender.send(FinishedAction { action, result }));
         });
     }
 
-    fn finish(&mut self, Ended { action, result }: Ended) {
+    fn finish(&mut self, FinishedAction { action, result }: FinishedAction) {
         match (self.machine.finish_action(&action, result, now()), &action) {
-            (None, Action::Equip { .. }) => self.equipped = true,
+            (None, Action::InstallCredentials { .. }) => self.credentials_changed = true,
             (None, Action::Forget { .. }) => self.announce_manifest(),
             (None, _) => {}
             (Some(error), _) => {
@@ -309,29 +323,33 @@ impl Converger {
                     "{}",
                     action.as_str()
                 );
-                if matches!(action, Action::Equip { .. }) {
+                if matches!(action, Action::InstallCredentials { .. }) {
                     self.status.manifest_failed(error);
                 }
             }
         }
     }
 
-    fn due_checks(&self, round: &Round) -> Vec<(ComponentName, Due)> {
-        let mut due = Vec::new();
+    fn scheduled_checks(&self, round: &Round) -> Vec<(ComponentName, ScheduledCheck)> {
+        let mut scheduled = Vec::new();
         for component in round.manifest.components.iter().filter(|c| self.machine.runs_checks(round, c)) {
             let invocations = self.invocations(&round.manifest, component);
-            due.extend(component.checks.iter().map(|check| {
-                (component.name.clone(), Due { check: check.clone(), invocations: invocations.clone() })
+            scheduled.extend(component.checks.iter().map(|check| {
+                (
+                    component.name.clone(),
+                    ScheduledCheck { check: check.clone(), invocations: invocations.clone() },
+                )
             }));
         }
-        due
+        scheduled
     }
 
     /// Identifies the current process of a component and of its dependencies. Check results are valid only for these processes.
     fn invocations(&self, manifest: &Manifest, component: &ComponentManifest) -> Invocations {
-        let below = manifest.below(&component.name);
-        let invocation = |name: &ComponentName| self.actor.systemd.snapshot(name).invocation;
-        let mut all: Invocations = below.into_iter().map(|name| (name.clone(), invocation(name))).collect();
+        let dependencies = manifest.with_dependencies(&component.name);
+        let invocation = |name: &ComponentName| self.executor.systemd.snapshot(name).invocation;
+        let mut all: Invocations =
+            dependencies.into_iter().map(|name| (name.clone(), invocation(name))).collect();
         // A reload invalidates the results too.
         if let (false, Some(own)) = (component.reload.is_empty(), all.get_mut(&component.name)) {
             let entry = self.machine.state().components.get(&component.name);
@@ -341,14 +359,14 @@ impl Converger {
         all
     }
 
-    /// On a master, deletes the blobs that no manifest names, once a generation has settled. Recent blobs are spared, so this is
-    /// repeated later.
+    /// On a master, deletes blobs that no manifest references, once the node has converged. Recent blobs are
+    /// kept, so this repeats periodically.
     fn collect_relayed_blobs(&mut self, round: &Round, now: Timestamp) {
         let Round { manifest, decision, .. } = round;
-        let settled = decision.actions.is_empty() && decision.wake_at.is_none() && self.machine.is_idle();
+        let converged = decision.actions.is_empty() && decision.wake_at.is_none() && self.machine.is_idle();
         let (generation, at) = self.collected;
         let collected = generation == manifest.generation && now.since(at) < COLLECT_EVERY_MS;
-        if manifest.role != Role::Master || !settled || collected {
+        if manifest.role != Role::Master || !converged || collected {
             return;
         }
         self.collected = (manifest.generation, now);
@@ -356,7 +374,7 @@ impl Converger {
         let restores = manifest.components.iter().filter_map(|component| component.restore.as_ref());
         let snapshots = restores.map(|restore| &restore.snapshot);
         let own: BTreeSet<Digest> = bundles.chain(snapshots).map(|blob| blob.digest.clone()).collect();
-        if let Err(error) = self.actor.context.collect(&own) {
+        if let Err(error) = self.executor.context.collect_garbage(&own) {
             tracing::warn!(error = chain(&error), "cannot collect blobs");
         }
     }
@@ -365,11 +383,12 @@ impl Converger {
 /// The components whose tasks are counted: those in which a master has drained this node.
 fn workloads_to_count(round: &Round) -> BTreeMap<&ComponentName, &Call> {
     let wants_drained =
-        round.decision.availability.as_ref().is_some_and(|status| status.want == Availability::Drained);
+        round.decision.availability.as_ref().is_some_and(|status| status.desired == Availability::Drained);
     if !wants_drained || round.manifest.role == Role::Master {
         return BTreeMap::new();
     }
-    let is_drained = |held: &HeldFacts| held.member && held.asked.is(Availability::Drained);
+    let is_drained =
+        |facts: &ComponentFacts| facts.member && facts.availability_request.confirms(Availability::Drained);
     let drained = round
         .manifest
         .components
@@ -382,7 +401,7 @@ fn now() -> Now {
     Now { monotonic: monotonic(), wall: wall_clock() }
 }
 
-/// The instant of `at`; a long time from now without one.
+/// Converts a monotonic timestamp to an `Instant`. `None` means an hour from now.
 fn instant(at: Option<Timestamp>) -> Instant {
     let pause = at.map_or(3600 * 1000, |at| at.since(monotonic()).max(1));
     Instant::now() + Duration::from_millis(pause)

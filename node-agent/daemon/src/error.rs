@@ -7,7 +7,7 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     while let Some(error) = source {
         text = format!("{text}: {error}");
         if error.downcast_ref().is_some_and(is_full) {
-            text.push_str(": make room on that disk");
+            text.push_str(": free up space on that disk");
         }
         source = error.source();
     }

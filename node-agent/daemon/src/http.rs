@@ -1,7 +1,7 @@
-//! The one HTTP/1.1 client of the agent: for checks and membership calls on the node, and for talk with other agents.
+//! The agent's HTTP/1.1 client, used for health checks, membership calls and requests to other agents.
 //!
-//! Host names are not resolved: a static binary cannot count on the machine's resolver, and everything that an agent
-//! calls has an address. `localhost` is 127.0.0.1.
+//! Host names other than `localhost` (127.0.0.1) are not resolved. A static binary cannot rely on the
+//! machine's resolver, and every target has an IP address.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -29,10 +29,10 @@ use crate::host::net::parse_host;
 
 /// How long connecting and the TLS handshake may take together.
 const CONNECT: Duration = Duration::from_secs(3);
-/// Buffers of one connection; it bounds what a connection can take of memory.
+/// The buffer size of one connection, which bounds its memory use.
 const BUFFER: usize = 64 * 1024;
 
-/// Why a call did not give an answer.
+/// Why an HTTP call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// The URL cannot be called.
@@ -40,119 +40,119 @@ pub enum HttpError {
     Url {
         /// The URL.
         url: String,
-        /// What is wrong with it.
+        /// Why the URL is unusable.
         reason: &'static str,
     },
     /// The method or the path cannot be sent.
     #[error("the request for {to} is not valid HTTP")]
     Request {
-        /// Who was to be asked.
+        /// The server.
         to: String,
-        /// What is wrong with it.
+        /// The underlying error.
         source: hyper::http::Error,
     },
-    /// No connection.
-    #[error("connect to {to}")]
+    /// Connecting failed.
+    #[error("failed to connect to {to}")]
     Connect {
-        /// Who was to be asked.
+        /// The server.
         to: String,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// No TLS session: a certificate was refused, by them or by us.
-    #[error("TLS handshake with {to}")]
+    /// The TLS handshake failed, usually because one side rejected a certificate.
+    #[error("TLS handshake with {to} failed")]
     Tls {
-        /// Who was to be asked.
+        /// The server.
         to: String,
-        /// What TLS said.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The connection broke or spoke something else than HTTP.
-    #[error("talk to {to}")]
+    /// The connection broke, or the server does not speak HTTP.
+    #[error("the request to {to} failed")]
     Exchange {
-        /// Who was asked.
+        /// The server.
         to: String,
-        /// What went wrong.
+        /// The underlying error.
         source: hyper::Error,
     },
-    /// No end in time.
-    #[error("{to} did not answer within {} ms", .after.as_millis())]
+    /// The call timed out.
+    #[error("{to} did not respond within {} ms", .after.as_millis())]
     TimedOut {
-        /// Who was asked.
+        /// The server.
         to: String,
-        /// How long it was waited.
+        /// The timeout.
         after: Duration,
     },
-    /// The answer is larger than anything that was asked for.
-    #[error("the answer of {to} is larger than {cap} bytes")]
+    /// The response exceeds the size limit.
+    #[error("the response from {to} exceeds {max_bytes} bytes")]
     TooLarge {
-        /// Who was asked.
+        /// The server.
         to: String,
-        /// The most that is taken.
-        cap: usize,
+        /// The size limit in bytes.
+        max_bytes: usize,
     },
-    /// An answer that is a refusal.
-    #[error("{to} answered {status}: {error}")]
+    /// The server returned an error status.
+    #[error("{to} returned {status}: {error}")]
     Status {
-        /// Who was asked.
+        /// The server.
         to: String,
         /// The status code.
         status: u16,
-        /// What it said.
+        /// The server's error message.
         error: String,
     },
-    /// An answer that is not what the call promises.
-    #[error("the answer of {to} is not understood")]
-    Answer {
-        /// Who was asked.
+    /// The response body is not the expected JSON.
+    #[error("failed to parse the response from {to}")]
+    InvalidResponse {
+        /// The server.
         to: String,
-        /// What is wrong with it.
+        /// The underlying error.
         source: serde_json::Error,
     },
 }
 
-/// What is asked, besides where.
+/// The method, body and limits of a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Ask<'a> {
+pub struct HttpRequestOptions<'a> {
     /// The method.
     pub method: &'a str,
     /// The JSON body.
     pub body: Option<&'a Value>,
-    /// How long the whole may take.
+    /// The timeout for the whole call.
     pub timeout: Duration,
-    /// How many bytes of the answer's body are taken.
-    pub cap: usize,
+    /// The size limit for the response body.
+    pub max_bytes: usize,
 }
 
-/// An answer, whatever its status code.
+/// A response with any status code.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub status: u16,
     /// The body.
     pub body: Bytes,
 }
 
-/// Asks `target` once, over a connection of its own; `tls` is what the node shows and trusts for `https`.
+/// Sends one request to `target` on a new connection. `tls` is used for `https` URLs.
 pub async fn request(
     tls: Option<&Arc<ClientConfig>>,
     target: &Target,
-    ask: Ask<'_>,
-) -> Result<Answer, HttpError> {
-    let (endpoint, path) = Endpoint::of_target(tls, target)?;
-    let body = ask.body.map(|body| Bytes::from(body.to_string()));
-    within(ask.timeout, endpoint.name(), async {
-        let mut link = Link::open(&endpoint).await?;
-        let method = Method::from_bytes(ask.method.as_bytes());
+    options: HttpRequestOptions<'_>,
+) -> Result<HttpResponse, HttpError> {
+    let (endpoint, path) = Endpoint::for_target(tls, target)?;
+    let body = options.body.map(|body| Bytes::from(body.to_string()));
+    with_timeout(options.timeout, endpoint.name(), async {
+        let mut link = HttpConnection::open(&endpoint).await?;
+        let method = Method::from_bytes(options.method.as_bytes());
         let method = method
             .map_err(|source| HttpError::Request { to: endpoint.name().to_owned(), source: source.into() })?;
-        link.ask(method, &path, body, ask.cap).await
+        link.round_trip(method, &path, body, options.max_bytes).await
     })
     .await
 }
 
-/// `future`, or [`HttpError::TimedOut`].
-pub(crate) async fn within<T>(
+/// Awaits `future`, or fails with [`HttpError::TimedOut`] after `after`.
+pub(crate) async fn with_timeout<T>(
     after: Duration,
     to: &str,
     future: impl Future<Output = Result<T, HttpError>>,
@@ -163,7 +163,7 @@ pub(crate) async fn within<T>(
     }
 }
 
-/// Somebody who can be connected to.
+/// The address and TLS settings of a server.
 #[derive(Debug, Clone)]
 pub(crate) struct Endpoint {
     connect: Connect,
@@ -179,8 +179,8 @@ enum Connect {
 }
 
 impl Endpoint {
-    /// Another agent at `address`, which must prove to be `server`.
-    pub(crate) fn of_agent(
+    /// The endpoint of another agent at `address`, whose certificate must be valid for `server`.
+    pub(crate) fn for_agent(
         tls: &Arc<ClientConfig>,
         address: SocketAddr,
         server: ServerName<'static>,
@@ -190,27 +190,27 @@ impl Endpoint {
         Self { connect: Connect::Tcp(address), tls: Some((Arc::clone(tls), server)), host, name }
     }
 
-    fn of_target(tls: Option<&Arc<ClientConfig>>, target: &Target) -> Result<(Self, String), HttpError> {
+    fn for_target(tls: Option<&Arc<ClientConfig>>, target: &Target) -> Result<(Self, String), HttpError> {
         let bad = |reason| HttpError::Url { url: target.url.clone(), reason };
-        let uri: Uri = target.url.parse().map_err(|_| bad("it is not a URL"))?;
-        let host = uri.host().ok_or_else(|| bad("it names no host"))?;
+        let uri: Uri = target.url.parse().map_err(|_| bad("not a valid URL"))?;
+        let host = uri.host().ok_or_else(|| bad("the URL has no host"))?;
         let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let (tls, usual) = match uri.scheme_str() {
+        let (tls, default_port) = match uri.scheme_str() {
             Some("http") => (None, 80),
             Some("https") => {
                 let config = tls.ok_or_else(|| bad("the node has no certificate yet"))?;
-                let server =
-                    ServerName::try_from(bare.to_owned()).map_err(|_| bad("its host is no TLS name"))?;
+                let server = ServerName::try_from(bare.to_owned())
+                    .map_err(|_| bad("the host is not a valid TLS server name"))?;
                 (Some((Arc::clone(config), server)), 443)
             }
-            _ => return Err(bad("it begins neither with `http://` nor with `https://`")),
+            _ => return Err(bad("the URL must start with `http://` or `https://`")),
         };
         let connect = if let Some(socket) = &target.socket {
             Connect::Unix(socket.into())
         } else {
             let host =
-                parse_host(bare).ok_or_else(|| bad("its host is neither an address nor `localhost`"))?;
-            Connect::Tcp((host, uri.port_u16().unwrap_or(usual)).into())
+                parse_host(bare).ok_or_else(|| bad("the host must be an IP address or `localhost`"))?;
+            Connect::Tcp((host, uri.port_u16().unwrap_or(default_port)).into())
         };
         let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
         let name = target.socket.clone().unwrap_or_else(|| target.url.clone());
@@ -218,7 +218,7 @@ impl Endpoint {
         Ok((Self { connect, tls, host, name }, path))
     }
 
-    /// Who this is, for messages.
+    /// The server's name in error messages.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
@@ -241,37 +241,37 @@ impl Endpoint {
     }
 }
 
-/// Whatever bytes can go both ways over.
+/// A bidirectional byte stream.
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// An open connection, for one call after the other; closed when dropped.
+/// An open connection for sequential requests, closed on drop.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct HttpConnection {
     name: String,
     host: String,
     sender: SendRequest<Full<Bytes>>,
     driver: JoinHandle<()>,
 }
 
-impl Link {
-    /// Connects, and says hello in TLS if that is meant.
+impl HttpConnection {
+    /// Connects, and performs the TLS handshake if the endpoint uses TLS.
     pub(crate) async fn open(endpoint: &Endpoint) -> Result<Self, HttpError> {
-        let stream = within(CONNECT, endpoint.name(), endpoint.dial()).await?;
+        let stream = with_timeout(CONNECT, endpoint.name(), endpoint.dial()).await?;
         let built = http1::Builder::new().max_buf_size(BUFFER).handshake(TokioIo::new(stream)).await;
         let (sender, connection) =
             built.map_err(|source| HttpError::Exchange { to: endpoint.name.clone(), source })?;
-        // Its error reaches the one who waits for an answer; without one nobody needs it.
+        // A connection error also reaches any pending request, so it can be dropped here.
         let driver = tokio::spawn(async { drop(connection.await) });
         Ok(Self { name: endpoint.name.clone(), host: endpoint.host.clone(), sender, driver })
     }
 
-    /// Whether another call can go over it.
+    /// Whether the connection is ready for another request.
     pub(crate) fn is_open(&self) -> bool {
         self.sender.is_ready()
     }
 
-    /// Sends a request and gives the answer's head; the body comes as it is read.
+    /// Sends a request, and returns the response with a streaming body.
     pub(crate) async fn send(
         &mut self,
         method: Method,
@@ -288,37 +288,37 @@ impl Link {
         }
         let request = request.body(Full::new(body.unwrap_or_default()));
         let request = request.map_err(|source| HttpError::Request { to: self.name.clone(), source })?;
-        self.sender.send_request(request).await.map_err(|source| self.broke(source))
+        self.sender.send_request(request).await.map_err(|source| self.connection_error(source))
     }
 
-    /// Sends a request and takes the whole answer, if it has no more than `cap` bytes.
-    pub(crate) async fn ask(
+    /// Sends a request, and reads a response body of at most `max_bytes`.
+    pub(crate) async fn round_trip(
         &mut self,
         method: Method,
         path: &str,
         body: Option<Bytes>,
-        cap: usize,
-    ) -> Result<Answer, HttpError> {
+        max_bytes: usize,
+    ) -> Result<HttpResponse, HttpError> {
         let (head, mut incoming) = self.send(method, path, body).await?.into_parts();
-        let mut taken = BytesMut::new();
+        let mut received = BytesMut::new();
         while let Some(frame) = incoming.frame().await {
-            let frame = frame.map_err(|source| self.broke(source))?;
+            let frame = frame.map_err(|source| self.connection_error(source))?;
             let Some(data) = frame.data_ref() else { continue };
-            if taken.len() + data.len() > cap {
-                return Err(HttpError::TooLarge { to: self.name.clone(), cap });
+            if received.len() + data.len() > max_bytes {
+                return Err(HttpError::TooLarge { to: self.name.clone(), max_bytes });
             }
-            taken.extend_from_slice(data);
+            received.extend_from_slice(data);
         }
-        Ok(Answer { status: head.status.as_u16(), body: taken.freeze() })
+        Ok(HttpResponse { status: head.status.as_u16(), body: received.freeze() })
     }
 
-    /// Names the one that was talked to in an error of the connection.
-    pub(crate) fn broke(&self, source: hyper::Error) -> HttpError {
+    /// Wraps a connection error with the server's name.
+    pub(crate) fn connection_error(&self, source: hyper::Error) -> HttpError {
         HttpError::Exchange { to: self.name.clone(), source }
     }
 }
 
-impl Drop for Link {
+impl Drop for HttpConnection {
     fn drop(&mut self) {
         self.driver.abort();
     }

@@ -1,4 +1,4 @@
-//! Who this node is: what boot data says of it, and the key and certificate that prove it to others.
+//! The identity of this node: its boot config, and the key and certificate that authenticate it.
 //!
 //! ```text
 //! boot.json ──load──▶ Identity ──join::prepare──▶ node.key, request ──join::accept──▶ node.crt ──tls──▶ Tls
@@ -20,7 +20,7 @@ use std::{fs, io};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_model::boot::BootConfig;
-use castrum_model::manifest::{HeadError, MANIFEST_FORMAT, Manifest, ManifestHead, Peer, SignedManifest};
+use castrum_model::manifest::{HeaderError, MANIFEST_FORMAT, Manifest, ManifestHeader, Peer, SignedManifest};
 use castrum_model::names::{ClusterId, Digest, NodeName, Role};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Validity, signing_input};
@@ -32,133 +32,133 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
-use crate::host::files::{FileError, read_if_there};
+use crate::host::files::{FileError, read_if_exists};
 use crate::paths::Paths;
 
-/// A node talks to few others; remembered sessions are memory.
-const REMEMBERED_SESSIONS: usize = 16;
-/// Certificate and key of an agent that was admitted anew, in one file, so that both change in one step.
-pub(crate) const ANEW_FILE: &str = "agent.pem";
+/// The size of the TLS session cache. It is small because a node has few peers.
+const SESSION_CACHE_SIZE: usize = 16;
+/// The certificate and key of a re-enrolled agent. They share one file so that both change atomically.
+pub(crate) const REENROLLED_FILE: &str = "agent.pem";
 
-/// Why a node does not know who it is, or cannot prove it.
+/// Why loading or using the node's identity failed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A file could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The boot file is not JSON, or not what it should be.
-    #[error("understand `{}`", path.display())]
+    /// The boot config is not valid.
+    #[error("failed to parse `{}`", path.display())]
     Boot {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         source: serde_json::Error,
     },
     /// A field of the boot file cannot be used.
-    #[error("`{field}` in the boot file: {reason}")]
+    #[error("invalid `{field}` in the boot config: {reason}")]
     BootField {
         /// The field.
         field: &'static str,
-        /// What is wrong with it.
+        /// Why the field is invalid.
         reason: String,
     },
-    /// A certificate or key is not in PEM.
-    #[error("read the {what} as PEM")]
+    /// A certificate or key is not valid PEM.
+    #[error("failed to parse the {kind} as PEM")]
     Pem {
-        /// Which.
-        what: &'static str,
-        /// What is wrong with it.
+        /// The kind of certificate or key.
+        kind: &'static str,
+        /// The parse error.
         source: rustls_pki_types::pem::Error,
     },
-    /// Certificate and key do not make a TLS identity.
-    #[error("use certificate and key for TLS")]
+    /// The certificate and key cannot be used for TLS.
+    #[error("failed to use the certificate and key for TLS")]
     Tls(#[source] rustls::Error),
-    /// The CA cannot be used to check others.
-    #[error("use the cluster's CA to check others")]
+    /// The CA cannot be used to verify peers.
+    #[error("failed to build a verifier from the cluster's CA")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
-    /// The certificate is not one for this node.
-    #[error("the certificate is not one of this cluster for {name}")]
+    /// The certificate is not valid for this node.
+    #[error("the certificate is not valid for {name} in this cluster")]
     Certificate {
         /// The name that it should be valid for.
         name: String,
-        /// What is wrong with it.
+        /// The verification error.
         source: webpki::Error,
     },
-    /// No key or request could be made.
-    #[error("make a key and a certificate signing request")]
+    /// Generating a key or a signing request failed.
+    #[error("failed to generate a key and a certificate signing request")]
     Key(#[source] rcgen::Error),
     /// The join token cannot be used.
-    #[error("use the join token")]
+    #[error("invalid join token")]
     Token(#[source] castrum_model::trust::TrustError),
-    /// The system gave no random bytes.
-    #[error("the system gave no random bytes")]
+    /// The system's random number generator failed.
+    #[error("failed to generate random bytes")]
     Random,
-    /// What came in or went out did not pass.
-    #[error("{what}")]
+    /// Reading the input or writing the output failed.
+    #[error("failed to {operation}")]
     Stream {
-        /// What was done.
-        what: &'static str,
-        /// What the system said.
+        /// The operation that failed, as a verb phrase.
+        operation: &'static str,
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// Why a signed manifest is not taken.
+/// Why a signed manifest was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
-    /// The signature is not one by the cluster's key over these bytes.
-    #[error("its signature is not by this cluster's key")]
+    /// The signature does not match any of the cluster's keys.
+    #[error("the manifest is not signed with this cluster's key")]
     Signature,
-    /// The signed bytes are not a manifest, or not what is said outside.
+    /// The signed bytes are not a manifest, or do not match the unsigned envelope.
     #[error(transparent)]
-    Head(#[from] HeadError),
-    /// It says something that this agent does not understand.
-    #[error("understand the manifest")]
-    Form(#[source] serde_json::Error),
-    /// A form that this agent does not know.
-    #[error("its form {found} is not the {MANIFEST_FORMAT} that this agent understands")]
+    Head(#[from] HeaderError),
+    /// The manifest has content that this agent cannot parse.
+    #[error("failed to parse the manifest")]
+    Parse(#[source] serde_json::Error),
+    /// The manifest has an unsupported format version.
+    #[error("the manifest has format version {found}, but this agent supports {MANIFEST_FORMAT}")]
     Format {
-        /// The version that it has.
+        /// The manifest's format version.
         found: u32,
     },
-    /// It is for another cluster.
-    #[error("it is for cluster {0}")]
+    /// The manifest is for another cluster.
+    #[error("the manifest is for cluster {0}")]
     OtherCluster(ClusterId),
 }
 
-/// Who this node is.
+/// The name, role and trust anchors of this node.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// What all paths are under; `/` but in tests.
+    /// The root of all paths, which is `/` except in tests.
     pub root: PathBuf,
     /// The cluster.
     pub cluster: ClusterId,
     /// The node.
     pub node: NodeName,
-    /// What it is for.
+    /// The node's role.
     pub role: Role,
-    /// Which machine of that name.
+    /// Distinguishes successive machines with the same node name.
     pub incarnation: u64,
-    /// The masters as they were when the machine was made.
+    /// The masters at the time the machine was enrolled.
     pub masters: Vec<Peer>,
     /// The digest of the agent's own blob.
     pub agent: Option<Digest>,
     /// The port of every agent's API.
     pub api_port: u16,
-    /// The CA that signs, and while the keys are rotated the other one.
+    /// The signing CA and, during key rotation, the other CA.
     authorities: Vec<CertificateDer<'static>>,
     former: Vec<CertificateDer<'static>>,
-    /// What components trust, in PEM: the CAs, and those before them.
+    /// The CAs that components trust, in PEM: the current ones and those of earlier keyrings.
     trusted: Vec<String>,
     verify_keys: Vec<[u8; 32]>,
 }
 
-/// What the node shows and trusts in TLS.
+/// The node's TLS configurations.
 #[derive(Debug, Clone)]
 pub struct Tls {
-    /// For calls to others.
+    /// For calls to other agents.
     pub client: Arc<ClientConfig>,
-    /// For the node's own API. A caller may come without a certificate; what it may then ask is decided by call.
+    /// For the node's own API. Client certificates are optional; each route authorizes its callers.
     pub server: Arc<ServerConfig>,
     /// For calls to components of this node, which may have been started with an earlier certificate.
     pub components: Arc<ClientConfig>,
@@ -167,19 +167,19 @@ pub struct Tls {
 impl Identity {
     /// Reads `boot.json` under `root`.
     pub fn load(root: &Path) -> Result<Arc<Self>, IdentityError> {
-        Self::told(root, read_boot(root)?).map(Arc::new)
+        Self::from_boot_config(root, read_boot(root)?).map(Arc::new)
     }
 
-    /// What this node was told, as it lies in `boot.json` now.
+    /// Reads the current `boot.json`.
     fn boot(&self) -> Result<BootConfig, IdentityError> {
         read_boot(&self.root)
     }
 
-    /// Who a node under `root` is that is told this.
-    fn told(root: &Path, boot: BootConfig) -> Result<Self, IdentityError> {
+    /// Builds the identity of a node under `root` from its boot config.
+    fn from_boot_config(root: &Path, boot: BootConfig) -> Result<Self, IdentityError> {
         let bad = |field, reason: &str| IdentityError::BootField { field, reason: reason.to_owned() };
         if boot.format_version != BootConfig::FORMAT {
-            return Err(bad("format_version", "this agent understands 1 only"));
+            return Err(bad("format_version", "this agent supports only version 1"));
         }
         let verify_key = |key: &String| STANDARD.decode(key).ok().and_then(|key| key.try_into().ok());
         let keys = std::iter::once(&boot.verify_key).chain(&boot.verify_keys).map(verify_key);
@@ -209,7 +209,7 @@ impl Identity {
         Paths::new(&self.root)
     }
 
-    /// The node's address inside the cluster: the one that it has towards a master.
+    /// Returns the node's cluster address, which is the source address of its route to a master.
     pub fn address(&self) -> io::Result<IpAddr> {
         let master = self.masters.first().ok_or_else(|| io::Error::other("no master is known"))?;
         let any: SocketAddr = match master.address {
@@ -222,7 +222,7 @@ impl Identity {
         Ok(socket.local_addr()?.ip())
     }
 
-    /// What the node shows and trusts in TLS; `None` as long as it has no certificate.
+    /// Loads the node's TLS configurations, or returns `None` if it has no certificate yet.
     pub fn tls(&self) -> Result<Option<Tls>, IdentityError> {
         let Some(mut tls) = self.node_tls()? else { return Ok(None) };
         // Components reject an agent's node certificate as a client certificate.
@@ -235,50 +235,51 @@ impl Identity {
     fn node_tls(&self) -> Result<Option<Tls>, IdentityError> {
         let Some(joined) = self.read_pki("node.crt")? else { return Ok(None) };
         let joined = self.tls_from(&joined, &self.require_pki("node.key")?);
-        let Some(anew) = self.read_pki(ANEW_FILE)? else { return joined.map(Some) };
-        let own = self.tls_from(&anew, &anew)?;
+        let Some(reenrolled) = self.read_pki(REENROLLED_FILE)? else { return joined.map(Some) };
+        let own = self.tls_from(&reenrolled, &reenrolled)?;
         Ok(Some(match joined {
-            // Components go on with what the node first joined with; the agent itself shows what it was admitted anew with.
+            // Components keep the certificate from the first join. The agent presents the one from its
+            // re-enrollment.
             Ok(joined) => Tls { components: joined.components, ..own },
-            // Whoever laid down the next credentials was interrupted between key and certificate, and does it again.
+            // A credential update was interrupted between the key and the certificate, and will be repeated.
             Err(_) => own,
         }))
     }
 
-    /// How long the certificates that this node shows and trusts hold; those that cannot be read are left out.
+    /// Returns the validity periods of the node's certificates and CA. Unreadable certificates are omitted.
     pub fn certificates(&self) -> BTreeMap<CertificateUse, Validity> {
-        let of_file = |name| {
+        let validity_of = |name| {
             let pem = self.read_pki(name).ok().flatten()?;
-            Validity::of_der(&CertificateDer::from_pem_slice(&pem).ok()?)
+            Validity::from_der(&CertificateDer::from_pem_slice(&pem).ok()?)
         };
-        let components = of_file("node.crt");
+        let components = validity_of("node.crt");
         let all = [
-            (CertificateUse::Agent, of_file(ANEW_FILE).or(components)),
+            (CertificateUse::Agent, validity_of(REENROLLED_FILE).or(components)),
             (CertificateUse::Components, components),
-            (CertificateUse::Authority, self.authorities.first().and_then(|ca| Validity::of_der(ca))),
+            (CertificateUse::Authority, self.authorities.first().and_then(|ca| Validity::from_der(ca))),
         ];
-        all.into_iter().filter_map(|(what, validity)| Some((what, validity?))).collect()
+        all.into_iter().filter_map(|(usage, validity)| Some((usage, validity?))).collect()
     }
 
     pub(crate) fn read_pki(&self, name: &str) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityError> {
-        Ok(read_if_there(&self.paths().pki().join(name))?.map(Zeroizing::new))
+        Ok(read_if_exists(&self.paths().pki().join(name))?.map(Zeroizing::new))
     }
 
     fn require_pki(&self, name: &str) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
         let path = self.paths().pki().join(name);
-        Ok(Zeroizing::new(fs::read(&path).map_err(FileError::of("read", &path))?))
+        Ok(Zeroizing::new(fs::read(&path).map_err(FileError::context("read", &path))?))
     }
 
     pub(crate) fn tls_from(&self, certificate: &[u8], key: &[u8]) -> Result<Tls, IdentityError> {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(certificate)
             .collect::<Result<_, _>>()
-            .map_err(|source| IdentityError::Pem { what: "node's certificate", source })?;
+            .map_err(|source| IdentityError::Pem { kind: "node's certificate", source })?;
         let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|source| IdentityError::Pem { what: "node's key", source })?;
+            .map_err(|source| IdentityError::Pem { kind: "node's key", source })?;
         let client = |roots| {
             let client = client_builder(roots)?.with_client_auth_cert(chain.clone(), key.clone_key());
             let mut client = client.map_err(IdentityError::Tls)?;
-            client.resumption = Resumption::in_memory_sessions(REMEMBERED_SESSIONS);
+            client.resumption = Resumption::in_memory_sessions(SESSION_CACHE_SIZE);
             Ok::<_, IdentityError>(Arc::new(client))
         };
         let mut wider = self.roots()?;
@@ -297,8 +298,8 @@ impl Identity {
         Ok(Tls { client, server: Arc::new(server), components })
     }
 
-    /// What a node that has no certificate yet trusts in TLS.
-    fn stranger(&self) -> Result<Arc<ClientConfig>, IdentityError> {
+    /// Returns the TLS client configuration for a node that has no certificate yet.
+    fn anonymous_tls(&self) -> Result<Arc<ClientConfig>, IdentityError> {
         Ok(Arc::new(client_builder(self.roots()?)?.with_no_client_auth()))
     }
 
@@ -310,41 +311,42 @@ impl Identity {
         Ok(roots)
     }
 
-    /// Checks that a manifest was signed for this cluster and is what it says outside; not that it is for this node, nor
-    /// that this agent understands all of it.
-    pub fn vouch(&self, signed: &SignedManifest) -> Result<ManifestHead, ManifestError> {
+    /// Verifies a manifest's signature, envelope and cluster. Does not check that it is for this node, and
+    /// does not parse its body.
+    pub fn verify_signature(&self, signed: &SignedManifest) -> Result<ManifestHeader, ManifestError> {
         let signature = STANDARD.decode(&signed.signature).map_err(|_| ManifestError::Signature)?;
         let input = signing_input("manifest", signed.manifest.as_bytes());
-        let by = |key: &[u8; 32]| UnparsedPublicKey::new(&ED25519, key).verify(&input, &signature).is_ok();
-        if !self.verify_keys.iter().any(by) {
+        let signed_by =
+            |key: &[u8; 32]| UnparsedPublicKey::new(&ED25519, key).verify(&input, &signature).is_ok();
+        if !self.verify_keys.iter().any(signed_by) {
             return Err(ManifestError::Signature);
         }
-        let head = signed.head()?;
+        let head = signed.header()?;
         if head.cluster != self.cluster {
             return Err(ManifestError::OtherCluster(head.cluster));
         }
         Ok(head)
     }
 
-    /// The manifest, whole: checked as by [`Self::vouch`], and understood to its last field.
+    /// Verifies a manifest like [`Self::verify_signature`], and parses all of it.
     pub fn verify(&self, signed: &SignedManifest) -> Result<Manifest, ManifestError> {
-        let head = self.vouch(signed)?;
+        let head = self.verify_signature(signed)?;
         if head.format_version != MANIFEST_FORMAT {
             return Err(ManifestError::Format { found: head.format_version });
         }
-        serde_json::from_str(&signed.manifest).map_err(ManifestError::Form)
+        serde_json::from_str(&signed.manifest).map_err(ManifestError::Parse)
     }
 }
 
 fn read_boot(root: &Path) -> Result<BootConfig, IdentityError> {
     let path = Paths::new(root).boot();
-    let text = fs::read(&path).map_err(FileError::of("read", &path))?;
+    let text = fs::read(&path).map_err(FileError::context("read", &path))?;
     serde_json::from_slice(&text).map_err(|source| IdentityError::Boot { path, source })
 }
 
-fn certificates(what: &'static str, all: &[String]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+fn certificates(kind: &'static str, all: &[String]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let all = all.iter().map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()));
-    all.collect::<Result<_, _>>().map_err(|source| IdentityError::Pem { what, source })
+    all.collect::<Result<_, _>>().map_err(|source| IdentityError::Pem { kind, source })
 }
 
 fn client_builder(

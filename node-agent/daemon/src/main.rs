@@ -1,4 +1,5 @@
-//! The command line of the agent: one service, and the few words that boot scripts and the installer say over SSH.
+//! The agent's command line: the service itself, and the helper commands that boot scripts and the CLI run
+//! over SSH.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -14,16 +15,17 @@ The Castrum node agent.
 Usage: castrum-agent [--root DIR] COMMAND
 
 Commands:
-  run                   Converge this machine and serve its API, until ended
-  status                Print what the node last said of itself, as JSON
-  history               Print the last changes of each check, as JSON
-  join prepare          Make a key if there is none, and print the request for a certificate
-  join accept           Read the certificate on stdin, check it, and keep it
-  join renew            Read another certificate for this node's key on stdin, check it, and show it from the next start on
-  join anew             Change over to the identity prepared in `/var/lib/castrum/anew`
-  check FILE            Whether this program could go on here with the signed manifest in the file; changes nothing
-  depot put DIGEST      Read a blob on stdin, and keep it if it is what it should be
-  depot has DIGEST...   Print those digests that are missing
+  run                   Converge this machine and serve its API until stopped
+  status                Print the node's last reported status as JSON
+  history               Print the recent result changes of each health check as JSON
+  join prepare          Generate a key if there is none, and print a join request
+  join accept           Verify and store the node certificate read from stdin
+  join renew            Verify and store a renewed certificate read from stdin; used after the next restart
+  join recover          Re-enroll with the identity prepared in `/var/lib/castrum/recovery`
+  check FILE            Check that this binary can run here with the signed manifest in FILE; changes nothing
+  artifact put DIGEST   Store the blob read from stdin if it matches DIGEST
+  artifact has DIGEST...
+                        Print the digests that are missing from the artifact store
   --version             Print the version
 ";
 
@@ -32,7 +34,7 @@ type Failure = Box<dyn std::error::Error>;
 fn main() -> ExitCode {
     let mut arguments: Vec<String> = match std::env::args_os().skip(1).map(OsString::into_string).collect() {
         Ok(arguments) => arguments,
-        Err(_) => return complain("an argument is not valid UTF-8"),
+        Err(_) => return usage_error("an argument is not valid UTF-8"),
     };
     let mut root = PathBuf::from("/");
     if arguments.len() >= 2 && arguments[0] == "--root" {
@@ -41,7 +43,7 @@ fn main() -> ExitCode {
     }
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let paths = Paths::new(root);
-    let done: Result<(), Failure> = match words.as_slice() {
+    let result: Result<(), Failure> = match words.as_slice() {
         ["run"] => service::run(&paths).map_err(Into::into),
         ["status"] => print_file(&paths.status()),
         ["history"] => print_file(&paths.history()),
@@ -54,20 +56,22 @@ fn main() -> ExitCode {
         ["join", "renew"] => {
             identity::rotation::renew_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
         }
-        ["join", "anew"] => recovery::anew_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into),
+        ["join", "recover"] => {
+            recovery::reenroll_command(paths.root(), &mut io::stdin().lock()).map_err(Into::into)
+        }
         ["check", offered] => self_update::check_command(paths.root(), offered).map_err(Into::into),
-        ["depot", "put", digest] => {
+        ["artifact", "put", digest] => {
             artifact_store::put_command(paths.root(), digest, &mut io::stdin().lock()).map_err(Into::into)
         }
-        ["depot", "has", _, ..] => {
+        ["artifact", "has", _, ..] => {
             artifact_store::has_command(paths.root(), &arguments[2..], &mut io::stdout().lock())
                 .map_err(Into::into)
         }
         ["--version"] => print(format!("castrum-agent {}\n", castrum_agent::VERSION).as_bytes()),
         ["--help" | "help"] => print(USAGE.as_bytes()),
-        _ => return complain("this is not a command"),
+        _ => return usage_error("unknown command"),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("castrum-agent: {}", castrum_agent::error::chain(&*error));
@@ -76,8 +80,8 @@ fn main() -> ExitCode {
     }
 }
 
-fn complain(what: &str) -> ExitCode {
-    eprint!("castrum-agent: {what}\n\n{USAGE}");
+fn usage_error(message: &str) -> ExitCode {
+    eprint!("castrum-agent: {message}\n\n{USAGE}");
     ExitCode::from(2)
 }
 
@@ -86,7 +90,8 @@ fn print(text: &[u8]) -> Result<(), Failure> {
 }
 
 fn print_file(path: &Path) -> Result<(), Failure> {
-    let text = std::fs::read(path).map_err(|error| format!("read `{}`: {error}", path.display()))?;
+    let text =
+        std::fs::read(path).map_err(|error| format!("failed to read `{}`: {error}", path.display()))?;
     print(&text)?;
     print(b"\n")
 }

@@ -1,4 +1,4 @@
-//! Where everything lies on a node, under a root that tests put in a temporary folder.
+//! The file system layout of a node, under a root that tests point at a temporary directory.
 
 use std::path::{Path, PathBuf};
 
@@ -32,52 +32,52 @@ impl Paths {
         self.at("/var/lib/castrum")
     }
 
-    /// What the machine was told at boot.
+    /// The boot config that the machine was enrolled with.
     pub fn boot(&self) -> PathBuf {
         self.state().join("boot.json")
     }
 
-    /// The one-time join token; gone once the certificate is there.
+    /// The one-time join token, which is deleted once the node has a certificate.
     pub fn token(&self) -> PathBuf {
         self.state().join("token")
     }
 
-    /// What the agent remembers.
-    pub fn ledger(&self) -> PathBuf {
-        self.state().join("ledger.json")
+    /// The node state file.
+    pub fn state_file(&self) -> PathBuf {
+        self.state().join("state.json")
     }
 
-    /// The agent's program.
-    pub fn program(&self) -> PathBuf {
+    /// The agent binary.
+    pub fn binary(&self) -> PathBuf {
         self.at(AGENT_FILE)
     }
 
-    /// The program that is to succeed it.
-    pub fn next_program(&self) -> PathBuf {
+    /// The new agent binary, staged for a self-update.
+    pub fn next_binary(&self) -> PathBuf {
         self.at(&format!("{AGENT_FILE}.next"))
     }
 
-    /// The program before it.
-    pub fn previous_program(&self) -> PathBuf {
+    /// The previous agent binary, kept for rollback.
+    pub fn previous_binary(&self) -> PathBuf {
         self.at(&format!("{AGENT_FILE}.previous"))
     }
 
-    /// Which agent is on trial, and how often it was started.
+    /// Records the agent binary that is in its trial boot, and how often it was started.
     pub fn trial(&self) -> PathBuf {
         self.state().join("agent.trial")
     }
 
-    /// Which agent was given up.
-    pub fn given_up(&self) -> PathBuf {
-        self.state().join("agent.given-up")
+    /// Records the last failed agent update.
+    pub fn failed_update(&self) -> PathBuf {
+        self.state().join("agent.failed")
     }
 
-    /// The manifest that a successor is asked about.
-    pub fn offered(&self) -> PathBuf {
+    /// The manifest that a new agent binary is checked against.
+    pub fn offered_manifest(&self) -> PathBuf {
         self.state().join("offered.json")
     }
 
-    /// The last status, for people on the node.
+    /// The last reported status, for operators on the node.
     pub fn status(&self) -> PathBuf {
         self.at("/run/castrum/status.json")
     }
@@ -87,8 +87,8 @@ impl Paths {
         self.state().join("history.json")
     }
 
-    /// What whichever script of a component is at work holds, and says of its trouble.
-    pub fn script(&self, component: &ComponentName) -> PathBuf {
+    /// The lock file of a component's scripts, which also receives their stderr.
+    pub fn script_lock(&self, component: &ComponentName) -> PathBuf {
         self.at(&format!("/run/castrum/{component}.script"))
     }
 
@@ -98,8 +98,8 @@ impl Paths {
     }
 
     /// The content-addressed store of blobs.
-    pub fn depot(&self) -> PathBuf {
-        self.state().join("depot")
+    pub fn artifact_store(&self) -> PathBuf {
+        self.state().join("artifacts")
     }
 
     /// On masters: the newest manifest of each node.
@@ -117,17 +117,17 @@ impl Paths {
         self.at("/opt/castrum/config")
     }
 
-    /// Sets of links into both.
-    pub fn sets(&self) -> PathBuf {
-        self.at("/opt/castrum/sets")
+    /// Releases: directories of symlinks to extracted components and config trees.
+    pub fn releases(&self) -> PathBuf {
+        self.at("/opt/castrum/releases")
     }
 
-    /// The link to the active set.
+    /// The symlink to the active release.
     pub fn active(&self) -> PathBuf {
         self.at("/opt/castrum/active")
     }
 
-    /// Where the service manager looks for our units.
+    /// The directory in which systemd looks for the components' units.
     pub fn units(&self) -> PathBuf {
         self.at("/etc/systemd/system")
     }

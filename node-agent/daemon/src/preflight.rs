@@ -15,47 +15,50 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use castrum_model::network::Port;
-use castrum_model::preflight::{CONFLICTS_SCRIPT, Conflict, Demands, DiskSeen, Lookup, Measures};
+use castrum_model::preflight::{
+    CONFLICTS_SCRIPT, Conflict, DiskMeasurement, Lookup, Measurements, Requirements,
+};
 use rustix::fs::statvfs;
 
 use crate::paths::Paths;
 
-pub use listeners::Listeners;
+pub use listeners::ProbeListeners;
 
 const MIB: u64 = 1 << 20;
-/// No resolver that is of use takes longer, in seconds.
-const LOOKUP: &str = "3";
+/// The timeout for a name lookup, in seconds.
+const LOOKUP_TIMEOUT_SECONDS: &str = "3";
 
-/// Looks at everything of this machine that `demands` names; `address` is the node's own inside the cluster, and `listens` are
-/// ports that this agent itself listens on. It waits for the disk and for the resolver, so it wants a thread of its own.
+/// Measures everything that `requirements` refers to. `address` is the node's cluster address, and
+/// `probe_ports` are ports that this agent itself listens on. This function blocks on the disk and the
+/// resolver.
 pub fn measure(
     paths: &Paths,
-    demands: &Demands,
+    requirements: &Requirements,
     address: Option<IpAddr>,
     bare: bool,
-    listens: &BTreeSet<Port>,
-) -> Measures {
-    let mut measures = Measures {
-        bare,
+    probe_ports: &BTreeSet<Port>,
+) -> Measurements {
+    let mut measurements = Measurements {
+        is_fresh: bare,
         millicpus: std::thread::available_parallelism().ok().map(|cpus| cpus.get() as u64 * 1000),
         memory_mib: memory(paths),
         disks: BTreeMap::new(),
-        kernel: kernel::look(paths, &demands.kernel),
-        names: demands.names.iter().map(|lookup| (*lookup, resolve(*lookup, address))).collect(),
+        kernel: kernel::measure_kernel(paths, &requirements.kernel),
+        names: requirements.names.iter().map(|lookup| (*lookup, resolve(*lookup, address))).collect(),
         ports: BTreeMap::new(),
         conflicts: None,
         peers: BTreeMap::new(),
     };
     if bare {
-        measures.conflicts = find_conflicts(&demands.conflicts);
-        let disk = |folder: &String| Some((folder.clone(), disk(&paths.at(folder))?));
-        measures.disks = demands.disk_mib.keys().filter_map(disk).collect();
-        let ports = demands.ports.iter().map(|served| served.port);
-        let (own, others): (Vec<Port>, Vec<Port>) = ports.partition(|port| listens.contains(port));
-        measures.ports = ports::look(paths, others.into_iter());
-        measures.ports.extend(own.into_iter().map(|port| (port, None)));
+        measurements.conflicts = find_conflicts(&requirements.conflicts);
+        let disk = |dir: &String| Some((dir.clone(), disk(&paths.at(dir))?));
+        measurements.disks = requirements.disk_mib.keys().filter_map(disk).collect();
+        let ports = requirements.ports.iter().map(|served| served.port);
+        let (own, others): (Vec<Port>, Vec<Port>) = ports.partition(|port| probe_ports.contains(port));
+        measurements.ports = ports::find_port_holders(paths, others.into_iter());
+        measurements.ports.extend(own.into_iter().map(|port| (port, None)));
     }
-    measures
+    measurements
 }
 
 /// Runs [`CONFLICTS_SCRIPT`] and returns its output; `None` if the script fails.
@@ -66,53 +69,55 @@ fn find_conflicts(conflicts: &[Conflict]) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// What the machine has, or what its group of processes may use of it.
+/// Returns the machine's memory in MiB, capped by the cgroup limit.
 fn memory(paths: &Paths) -> Option<u64> {
     let text = fs::read_to_string(paths.at("/proc/meminfo")).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let total = line.split_ascii_whitespace().next()?.parse::<u64>().ok()? / 1024;
-    let most = fs::read_to_string(paths.at("/sys/fs/cgroup/memory.max")).ok();
-    let most = most.and_then(|text| text.trim().parse::<u64>().ok()).map(|bytes| bytes / MIB);
-    Some(most.map_or(total, |most| most.min(total)))
+    let limit = fs::read_to_string(paths.at("/sys/fs/cgroup/memory.max")).ok();
+    let limit = limit.and_then(|text| text.trim().parse::<u64>().ok()).map(|bytes| bytes / MIB);
+    Some(limit.map_or(total, |limit| limit.min(total)))
 }
 
-/// The file system that a folder is on, or will be: that of the nearest folder above it which is there.
-fn disk(folder: &Path) -> Option<DiskSeen> {
-    let there = folder.ancestors().find(|path| path.is_dir())?;
-    let device = std::os::unix::fs::MetadataExt::dev(&fs::metadata(there).ok()?);
-    let seen = statvfs(there).ok()?;
-    Some(DiskSeen {
+/// Measures the file system of `dir`, or of its nearest existing ancestor.
+fn disk(dir: &Path) -> Option<DiskMeasurement> {
+    let existing = dir.ancestors().find(|path| path.is_dir())?;
+    let device = std::os::unix::fs::MetadataExt::dev(&fs::metadata(existing).ok()?);
+    let stats = statvfs(existing).ok()?;
+    Some(DiskMeasurement {
         device,
-        free_mib: seen.f_bavail.saturating_mul(seen.f_frsize) / MIB,
-        // File systems that make inodes as they need them say that they have none.
-        free_inodes: (seen.f_files > 0).then_some(seen.f_favail),
+        free_mib: stats.f_bavail.saturating_mul(stats.f_frsize) / MIB,
+        // File systems that allocate inodes dynamically report a total of zero.
+        free_inodes: (stats.f_files > 0).then_some(stats.f_favail),
     })
 }
 
-/// Asks the machine's own resolver, as other programs do: a static binary has none.
+/// Resolves a name or an address with `getent`, because a static binary cannot use the system resolver.
 fn resolve(lookup: Lookup, address: Option<IpAddr>) -> Result<String, String> {
-    let what = match lookup {
+    let query = match lookup {
         Lookup::HostName => rustix::system::uname().nodename().to_string_lossy().into_owned(),
         Lookup::Address => address.ok_or("the node has no address yet")?.to_string(),
     };
     let command = ["getent", if lookup == Lookup::HostName { "ahosts" } else { "hosts" }];
-    let asked = Command::new("timeout")
-        .args([LOOKUP, command[0], command[1], &what])
+    let output = Command::new("timeout")
+        .args([LOOKUP_TIMEOUT_SECONDS, command[0], command[1], &query])
         .stdin(Stdio::null())
         .output()
-        .map_err(|error| format!("cannot run `getent`: {error}"))?;
-    let answer = String::from_utf8_lossy(&asked.stdout);
-    let first = answer.split_ascii_whitespace().nth(usize::from(lookup == Lookup::Address));
-    match (asked.status.code(), first) {
+        .map_err(|error| format!("failed to run `getent`: {error}"))?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let first = stdout.split_ascii_whitespace().nth(usize::from(lookup == Lookup::Address));
+    match (output.status.code(), first) {
         (Some(0), Some(first)) => Ok(first.to_owned()),
-        (Some(124), _) => Err(format!("no answer about `{what}` within {LOOKUP} seconds")),
-        _ => Err(format!("`{what}` is not known")),
+        (Some(124), _) => {
+            Err(format!("resolving `{query}` timed out after {LOOKUP_TIMEOUT_SECONDS} seconds"))
+        }
+        _ => Err(format!("`{query}` does not resolve")),
     }
 }
 
-/// A port that no other test takes: below those that the system hands out, and this process's own.
+/// Returns a port that no other test uses: below the ephemeral range, and derived from the process ID.
 #[cfg(test)]
-fn quiet_port(offset: u16) -> u16 {
+fn test_port(offset: u16) -> u16 {
     10_000 + u16::try_from(std::process::id() % 2_500).unwrap_or_default() * 8 + offset
 }
 
@@ -123,23 +128,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_what_every_machine_has() {
+    fn measures_cpus_memory_disk_and_kernel_of_this_machine() {
         let paths = Paths::new("/");
         let kernel = ["filesystem:proc", "sysctl:kernel.pid_max>=1", "filesystem:nothing-of-the-kind"];
-        let demands = Demands {
+        let requirements = Requirements {
             disk_mib: [("/var/lib/castrum/not-there-yet/at-all".to_owned(), 1)].into(),
             kernel: kernel.iter().map(|text| text.parse().unwrap()).collect(),
-            ..Demands::default()
+            ..Requirements::default()
         };
-        let measures = measure(&paths, &demands, None, true, &BTreeSet::new());
-        assert!(measures.millicpus.unwrap() >= 1000);
-        assert!(measures.memory_mib.unwrap() > 64);
-        let disk = &measures.disks["/var/lib/castrum/not-there-yet/at-all"];
+        let measurements = measure(&paths, &requirements, None, true, &BTreeSet::new());
+        assert!(measurements.millicpus.unwrap() >= 1000);
+        assert!(measurements.memory_mib.unwrap() > 64);
+        let disk = &measurements.disks["/var/lib/castrum/not-there-yet/at-all"];
         assert_eq!(disk.device, std::os::unix::fs::MetadataExt::dev(&fs::metadata("/var/lib").unwrap()));
-        let seen = |text: &str| measures.kernel[&text.parse().unwrap()];
-        assert_eq!(seen("filesystem:proc"), 1);
-        assert_eq!(seen("filesystem:nothing-of-the-kind"), 0);
-        assert!(seen("sysctl:kernel.pid_max>=1") > 1);
+        let value = |text: &str| measurements.kernel[&text.parse().unwrap()];
+        assert_eq!(value("filesystem:proc"), 1);
+        assert_eq!(value("filesystem:nothing-of-the-kind"), 0);
+        assert!(value("sysctl:kernel.pid_max>=1") > 1);
     }
 
     #[test]
@@ -156,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_nobody_knows_does_not_resolve() {
+    fn unknown_address_does_not_resolve() {
         let unknown = resolve(Lookup::Address, Some([203, 0, 113, 77].into())).unwrap_err();
         assert!(unknown.contains("203.0.113.77"), "{unknown}");
         assert_eq!(resolve(Lookup::Address, Some([127, 0, 0, 1].into())), Ok("localhost".to_owned()));

@@ -1,120 +1,121 @@
-//! Switches a node to a new keyring after the cluster's keyring was lost (`castrum-agent join anew`).
+//! Re-enrolls a node with a new keyring after the cluster's keyring was lost (`castrum-agent join recover`).
 //!
-//! The installer first prepares a new identity in [`ANEW_DIR`]. This module then stores the re-signed manifests, `ca.crt`,
-//! `agent.pem` and finally `boot.json`. Until that last write, the switch can be repeated. Running components keep their
-//! certificates, and only gain a trusted CA. The agent service must be stopped meanwhile.
+//! The CLI first prepares a new identity in [`REENROLL_DIR`]. This module then stores the re-signed
+//! manifests, `ca.crt`, `agent.pem` and finally `boot.json`. Until that last write, the switch can be
+//! repeated. Running components keep their certificates, and only gain a trusted CA. The agent service must
+//! be stopped meanwhile.
 
 use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
 
 use castrum_agent_core::Rejection;
-use castrum_model::boot::{ANEW_DIR, Handover};
+use castrum_model::boot::{REENROLL_DIR, ResignedManifests};
 use castrum_model::manifest::SignedManifest;
 use zeroize::Zeroizing;
 
-use crate::host::files::{FileError, remove, write_whole};
-use crate::identity::join::check;
-use crate::identity::{ANEW_FILE, Identity, IdentityError, ManifestError, trust_store};
+use crate::host::files::{FileError, remove, write_atomic};
+use crate::identity::join::verify_certificate;
+use crate::identity::{Identity, IdentityError, ManifestError, REENROLLED_FILE, trust_store};
 use crate::paths::Paths;
 use crate::state_file::{StateFile, StateFileError};
 
-/// The most that is read: the manifests of some thousand nodes.
-const HANDOVER_CAP: u64 = 64 << 20;
+/// The size limit for the input, enough for the manifests of a few thousand nodes.
+const MAX_INPUT_BYTES: u64 = 64 << 20;
 
-/// Why an agent does not change over.
+/// Why re-enrolling the node failed.
 #[derive(Debug, thiserror::Error)]
-pub enum AnewError {
-    /// One of the two identities cannot be used.
-    #[error("read the identities")]
+pub enum ReenrollError {
+    /// The current or the prepared identity cannot be used.
+    #[error("failed to load the current or the prepared identity")]
     Identity(#[from] IdentityError),
-    /// The prepared identity is of another node.
-    #[error("the prepared identity is of {prepared}, and this is {own}")]
+    /// The prepared identity belongs to another node.
+    #[error("the prepared identity is for {prepared}, but this node is {own}")]
     OtherNode {
-        /// Cluster and node of the one.
+        /// The node and cluster of the prepared identity.
         prepared: String,
-        /// Cluster and node of the other.
+        /// The node and cluster of the current identity.
         own: String,
     },
     /// There is no new certificate.
     #[error("the new identity has no certificate yet")]
     NoCertificate,
-    /// The node holds a manifest, and was not handed it.
-    #[error("the manifest that this node holds was not handed over")]
-    NotHanded,
-    /// What was handed over cannot be read.
-    #[error("understand what was handed over")]
+    /// The node has a manifest, but the input has no re-signed copy of it.
+    #[error("the input has no re-signed copy of this node's manifest")]
+    MissingManifest,
+    /// The input is not valid.
+    #[error("failed to parse the re-signed manifests")]
     Handover(#[source] serde_json::Error),
     /// A file could not be read.
-    #[error("read what was prepared")]
+    #[error("failed to read the input or the prepared identity")]
     Read(#[source] io::Error),
-    /// The ledger cannot be used.
-    #[error("open the ledger")]
-    Ledger(#[from] StateFileError),
-    /// The manifest is not the one that the node holds.
-    #[error("take the manifest that was signed anew")]
-    Held(#[source] Rejection<StateFile>),
+    /// The node state file cannot be used.
+    #[error("failed to load the node state")]
+    NodeState(#[from] StateFileError),
+    /// The re-signed manifest does not match the node's current one.
+    #[error("rejected the re-signed manifest of this node")]
+    OwnManifest(#[source] Rejection<StateFile>),
     /// A relayed manifest is not signed by the new key.
-    #[error("take the manifest for `{node}` that was signed anew")]
+    #[error("rejected the re-signed manifest of `{node}`")]
     Relayed {
-        /// For whom it is.
+        /// The node that the manifest is for.
         node: String,
-        /// Why not.
+        /// Why the manifest was rejected.
         source: ManifestError,
     },
     /// A file could not be written.
-    #[error("change over")]
+    #[error("failed to switch to the new identity")]
     File(#[from] FileError),
 }
 
-/// `join anew`: reads what is handed over as JSON.
-pub fn anew_command(root: &Path, input: &mut impl Read) -> Result<(), AnewError> {
+/// Implements `join recover`: reads the re-signed manifests as JSON, and switches to the prepared identity.
+pub fn reenroll_command(root: &Path, input: &mut impl Read) -> Result<(), ReenrollError> {
     let mut text = Vec::new();
-    input.take(HANDOVER_CAP).read_to_end(&mut text).map_err(AnewError::Read)?;
-    let handover = serde_json::from_slice(&text).map_err(AnewError::Handover)?;
-    change_over(root, handover)
+    input.take(MAX_INPUT_BYTES).read_to_end(&mut text).map_err(ReenrollError::Read)?;
+    let handover = serde_json::from_slice(&text).map_err(ReenrollError::Handover)?;
+    switch_identity(root, handover)
 }
 
-/// Changes over to the identity that is prepared. Everything is checked before anything is changed.
-fn change_over(root: &Path, handover: Handover) -> Result<(), AnewError> {
+/// Switches to the prepared identity. Everything is validated before any file is changed.
+fn switch_identity(root: &Path, handover: ResignedManifests) -> Result<(), ReenrollError> {
     let paths = Paths::new(root);
-    let stage = paths.at(ANEW_DIR);
+    let stage = paths.at(REENROLL_DIR);
     let (own, new) = (Identity::load(root)?, Identity::load(&stage)?);
     let name = |identity: &Identity| format!("{} in cluster {}", identity.node, identity.cluster);
     if (&own.cluster, &own.node) != (&new.cluster, &new.node) {
-        return Err(AnewError::OtherNode { prepared: name(&new), own: name(&own) });
+        return Err(ReenrollError::OtherNode { prepared: name(&new), own: name(&own) });
     }
-    let pair = pair(&new)?;
-    let mut machine = StateFile::open(&paths.ledger(), &new)?;
+    let pair = validated_key_pair(&new)?;
+    let mut machine = StateFile::open(&paths.state_file(), &new)?;
     for signed in &handover.relayed {
-        let verified = new.vouch(signed);
-        verified.map_err(|source| AnewError::Relayed { node: signed.node.to_string(), source })?;
+        let verified = new.verify_signature(signed);
+        verified.map_err(|source| ReenrollError::Relayed { node: signed.node.to_string(), source })?;
     }
-    match handover.held {
-        Some(signed) => machine.replace_signature(signed).map_err(AnewError::Held)?,
-        None if machine.state().manifest.is_some() => return Err(AnewError::NotHanded),
+    match handover.current {
+        Some(signed) => machine.replace_signature(signed).map_err(ReenrollError::OwnManifest)?,
+        None if machine.state().manifest.is_some() => return Err(ReenrollError::MissingManifest),
         None => {}
     }
     for signed in &handover.relayed {
-        relay(&paths, signed)?;
+        store_relayed(&paths, signed)?;
     }
     trust_store::write_keeping_order(&paths.pki(), &new)?;
-    write_whole(&paths.pki().join(ANEW_FILE), &pair, 0o600)?;
-    let told = fs::read(Paths::new(&stage).boot()).map_err(AnewError::Read)?;
-    write_whole(&paths.boot(), &told, 0o600)?;
+    write_atomic(&paths.pki().join(REENROLLED_FILE), &pair, 0o600)?;
+    let boot_config = fs::read(Paths::new(&stage).boot()).map_err(ReenrollError::Read)?;
+    write_atomic(&paths.boot(), &boot_config, 0o600)?;
     Ok(remove(&stage)?)
 }
 
-/// The new certificate and its key, which fit each other.
-fn pair(new: &Identity) -> Result<Zeroizing<Vec<u8>>, AnewError> {
-    let certificate = new.read_pki("node.crt")?.ok_or(AnewError::NoCertificate)?;
-    let key = new.read_pki("node.key")?.ok_or(AnewError::NoCertificate)?;
-    check(new, &String::from_utf8_lossy(&certificate))?;
+/// Validates the new certificate and key, and returns both as one PEM file.
+fn validated_key_pair(new: &Identity) -> Result<Zeroizing<Vec<u8>>, ReenrollError> {
+    let certificate = new.read_pki("node.crt")?.ok_or(ReenrollError::NoCertificate)?;
+    let key = new.read_pki("node.key")?.ok_or(ReenrollError::NoCertificate)?;
+    verify_certificate(new, &String::from_utf8_lossy(&certificate))?;
     new.tls_from(&certificate, &key)?;
     Ok(Zeroizing::new([certificate.as_slice(), key.as_slice()].concat()))
 }
 
-fn relay(paths: &Paths, signed: &SignedManifest) -> Result<(), AnewError> {
-    let text = serde_json::to_vec(signed).map_err(AnewError::Handover)?;
-    Ok(write_whole(&paths.manifests().join(format!("{}.json", signed.node)), &text, 0o644)?)
+fn store_relayed(paths: &Paths, signed: &SignedManifest) -> Result<(), ReenrollError> {
+    let text = serde_json::to_vec(signed).map_err(ReenrollError::Handover)?;
+    Ok(write_atomic(&paths.manifests().join(format!("{}.json", signed.node)), &text, 0o644)?)
 }

@@ -18,23 +18,23 @@ use castrum_model::manifest::{Peer, SignedManifest};
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::status::NodeStatus;
 use castrum_model::trust::JoinRequest;
-use castrum_model::wire::{JoinAnswer, JoinDecision, Published};
+use castrum_model::wire::{JoinDecision, JoinResponse, ManifestVersion};
 use tokio::sync::watch;
 
 use crate::identity::Identity;
 use crate::sync::lock;
-use change_log::Changes;
-use joins::{Asked, Joins};
+use change_log::ChangeLog;
+use joins::{JoinRequestState, Joins};
 use manifests::Manifests;
 use statuses::Statuses;
 
-pub(crate) use joins::JoinRefusal;
-pub(crate) use manifests::Refusal;
-pub(crate) use statuses::Stale;
+pub(crate) use joins::JoinQueueError;
+pub(crate) use manifests::PublishError;
+pub(crate) use statuses::StaleIncarnation;
 
-/// A thing that can change.
+/// A key in the change log.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
+enum ChangeKey {
     Status(NodeName),
     Manifest(NodeName),
     Join(NodeName, Digest),
@@ -50,16 +50,16 @@ pub(crate) struct Relay {
 
 #[derive(Debug)]
 struct State {
-    changes: Changes<Subject>,
+    changes: ChangeLog<ChangeKey>,
     manifests: Manifests,
     statuses: Statuses,
     joins: Joins,
-    /// Wakes those who wait for a newer manifest of one node.
+    /// Wakes the long polls that wait for a newer manifest of a node.
     generations: BTreeMap<NodeName, watch::Sender<u64>>,
 }
 
 impl Relay {
-    /// With what was relayed before; what is damaged is left out.
+    /// Opens the relay with the manifests stored on disk. Corrupt ones are skipped.
     pub(crate) fn open(
         identity: Arc<Identity>,
         max_joins: usize,
@@ -67,9 +67,9 @@ impl Relay {
     ) -> io::Result<Self> {
         let manifests = Manifests::open(&identity)?;
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let mut changes = Changes::new(u64::try_from(since_1970.as_micros()).unwrap_or_default());
+        let mut changes = ChangeLog::new(u64::try_from(since_1970.as_micros()).unwrap_or_default());
         for node in manifests.nodes() {
-            changes.touch(Subject::Manifest(node.clone()));
+            changes.touch(ChangeKey::Manifest(node.clone()));
         }
         let cursor = watch::Sender::new(changes.newest());
         let joins = Joins::new(max_joins, max_joins_per_node);
@@ -78,26 +78,27 @@ impl Relay {
         Ok(Self { identity, state: Mutex::new(state), cursor })
     }
 
-    /// Takes a manifest, if it is newer than what is held, and signed.
-    pub(crate) fn publish(&self, signed: &SignedManifest) -> Result<(), Refusal> {
-        // Checked outside the lock: it is most of the work.
-        let head = self.identity.vouch(signed).map_err(Refusal::Unproven)?;
+    /// Stores a manifest if it is correctly signed and newer than the stored one.
+    pub(crate) fn publish(&self, signed: &SignedManifest) -> Result<(), PublishError> {
+        // The signature check is the expensive part, so it runs outside the lock.
+        let head = self.identity.verify_signature(signed).map_err(PublishError::Unverified)?;
         let mut state = lock(&self.state);
-        if state.manifests.take(signed, &head)? {
+        if state.manifests.insert(signed, &head)? {
             if let Some(waiting) = state.generations.get(&signed.node) {
                 waiting.send_replace(signed.generation);
             }
-            self.changed(&mut state, Subject::Manifest(signed.node.clone()));
+            self.changed(&mut state, ChangeKey::Manifest(signed.node.clone()));
         }
         Ok(())
     }
 
-    /// The manifest of `node` that is newer than `after`, as soon as there is one; `None` if there was none for `hold`.
-    pub(crate) async fn newer(
+    /// Waits up to `max_wait` for a manifest of `node` with a generation above `after`. Returns `None` on
+    /// timeout.
+    pub(crate) async fn wait_for_manifest(
         &self,
         node: &NodeName,
         after: u64,
-        hold: Duration,
+        max_wait: Duration,
     ) -> Option<io::Result<SignedManifest>> {
         let mut waiting = {
             let mut state = lock(&self.state);
@@ -105,38 +106,45 @@ impl Relay {
             let waiting = state.generations.entry(node.clone()).or_insert_with(|| watch::Sender::new(newest));
             waiting.subscribe()
         };
-        let woken = tokio::time::timeout(hold, waiting.wait_for(|generation| *generation > after)).await;
+        let woken = tokio::time::timeout(max_wait, waiting.wait_for(|generation| *generation > after)).await;
         woken.ok()?.ok()?;
         Some(lock(&self.state).manifests.read(node))
     }
 
-    /// Takes what a node says of itself, heard from `from`: handed on as it was said, also what is not understood here.
-    pub(crate) fn hear(&self, status: &NodeStatus, json: Bytes, from: Option<IpAddr>) -> Result<(), Stale> {
+    /// Records a status received from `from`. The JSON is forwarded unchanged, including fields that this
+    /// agent does not know.
+    pub(crate) fn record_status(
+        &self,
+        status: &NodeStatus,
+        json: Bytes,
+        from: Option<IpAddr>,
+    ) -> Result<(), StaleIncarnation> {
         let mut state = lock(&self.state);
-        if state.statuses.hear(status, json, from, Instant::now())? {
-            self.changed(&mut state, Subject::Status(status.node.clone()));
+        if state.statuses.record(status, json, from, Instant::now())? {
+            self.changed(&mut state, ChangeKey::Status(status.node.clone()));
         }
         Ok(())
     }
 
-    /// The nodes that have just been heard.
+    /// Returns the nodes that reported recently.
     pub(crate) fn nodes(&self) -> Vec<Peer> {
         lock(&self.state).statuses.nodes(Instant::now())
     }
 
-    /// Some nodes that said they have the blob, and where they are.
+    /// Returns some of the nodes that report having the blob.
     pub(crate) fn holders(&self, digest: &Digest) -> Vec<Peer> {
         lock(&self.state).statuses.holders(digest)
     }
 
-    /// All blobs that manifests name.
+    /// Returns all blobs that the stored manifests reference.
     pub(crate) fn blobs(&self) -> BTreeSet<Digest> {
         lock(&self.state).manifests.blobs()
     }
 
-    /// The snapshots that manifests have named, and that none names for so long. Each is told once.
-    pub(crate) fn spent(&self, unnamed_for: Duration) -> BTreeSet<Digest> {
-        lock(&self.state).manifests.spent(unnamed_for)
+    /// Returns the snapshots that no manifest has referenced for `unreferenced_for`. Each is returned only
+    /// once.
+    pub(crate) fn take_unused_snapshots(&self, unreferenced_for: Duration) -> BTreeSet<Digest> {
+        lock(&self.state).manifests.take_unused_snapshots(unreferenced_for)
     }
 
     /// The nodes that restore from this blob, or `None` if the blob is not a known snapshot.
@@ -144,56 +152,56 @@ impl Relay {
         lock(&self.state).manifests.snapshot_readers(digest)
     }
 
-    /// Asks for somebody to be admitted, and waits up to `hold` for the decision.
+    /// Registers a join request, and waits up to `max_wait` for the decision.
     pub(crate) async fn join(
         &self,
         request: JoinRequest,
         from: IpAddr,
-        hold: Duration,
-    ) -> Result<JoinAnswer, JoinRefusal> {
-        let asked = {
+        max_wait: Duration,
+    ) -> Result<JoinResponse, JoinQueueError> {
+        let state_of_request = {
             let mut state = lock(&self.state);
             state.expire();
             let (node, csr) = (request.statement.node.clone(), Digest::of(&request.statement.csr));
-            let asked = state.joins.ask(request, from, Instant::now())?;
-            if matches!(asked, Asked::Wait(_)) {
-                self.changed(&mut state, Subject::Join(node, csr));
+            let state_of_request = state.joins.submit(request, from, Instant::now())?;
+            if matches!(state_of_request, JoinRequestState::Wait(_)) {
+                self.changed(&mut state, ChangeKey::Join(node, csr));
             }
-            asked
+            state_of_request
         };
-        let mut wait = match asked {
-            Asked::Decided(answer) => return Ok(answer),
-            Asked::Wait(wait) => wait,
+        let mut wait = match state_of_request {
+            JoinRequestState::Decided(answer) => return Ok(answer),
+            JoinRequestState::Wait(wait) => wait,
         };
-        let decided = tokio::time::timeout(hold, wait.wait_for(Option::is_some)).await;
-        Ok(decided.ok().and_then(|told| told.ok()?.clone()).unwrap_or(JoinAnswer::Pending))
+        let decided = tokio::time::timeout(max_wait, wait.wait_for(Option::is_some)).await;
+        Ok(decided.ok().and_then(|decision| decision.ok()?.clone()).unwrap_or(JoinResponse::Pending))
     }
 
-    /// Takes the installer's decisions.
+    /// Records the CLI's decisions on join requests.
     pub(crate) fn decide(&self, decisions: Vec<JoinDecision>) {
         let mut state = lock(&self.state);
         for decision in decisions {
-            state.changes.forget(&Subject::Join(decision.node.clone(), decision.csr.clone()));
+            state.changes.remove(&ChangeKey::Join(decision.node.clone(), decision.csr.clone()));
             state.joins.decide(decision, Instant::now());
         }
     }
 
-    /// What changed since `after`, as a [`castrum_model::wire::WatchAnswer`] in JSON: at once if anything did, or
-    /// after `hold`.
-    pub(crate) async fn watch(&self, after: u64, hold: Duration) -> Result<Bytes, serde_json::Error> {
+    /// Returns the changes after the cursor `after`, as a [`castrum_model::wire::WatchResponse`] in JSON.
+    /// Waits up to `max_wait` if there are none.
+    pub(crate) async fn watch(&self, after: u64, max_wait: Duration) -> Result<Bytes, serde_json::Error> {
         if after > 0 && after <= *self.cursor.borrow() {
             let mut cursor = self.cursor.subscribe();
-            // Told or not, what there is now is the answer.
-            drop(tokio::time::timeout(hold, cursor.wait_for(|now| *now > after)).await);
+            // A timeout is not an error: the response is then empty.
+            drop(tokio::time::timeout(max_wait, cursor.wait_for(|now| *now > after)).await);
         }
         let mut state = lock(&self.state);
         state.expire();
-        // One that is ahead is of a life before, in which the clock was ahead.
+        // A cursor from the future was issued by a previous process whose clock was ahead.
         let after = if after > state.changes.newest() { 0 } else { after };
-        state.answer(after)
+        state.watch_response(after)
     }
 
-    fn changed(&self, state: &mut State, subject: Subject) {
+    fn changed(&self, state: &mut State, subject: ChangeKey) {
         let number = state.changes.touch(subject);
         self.cursor.send_replace(number);
     }
@@ -202,31 +210,32 @@ impl Relay {
 impl State {
     fn expire(&mut self) {
         for (node, csr) in self.joins.expire(Instant::now()) {
-            self.changes.forget(&Subject::Join(node, csr));
+            self.changes.remove(&ChangeKey::Join(node, csr));
         }
     }
 
-    /// Written piece by piece: the statuses are kept as JSON, which takes a tenth of the memory.
-    fn answer(&self, after: u64) -> Result<Bytes, serde_json::Error> {
+    /// Builds the watch response by hand, because statuses are stored as JSON, which needs a tenth of the
+    /// memory.
+    fn watch_response(&self, after: u64) -> Result<Bytes, serde_json::Error> {
         let now = Instant::now();
         let mut statuses = Vec::new();
         let mut joins: Vec<&JoinRequest> = Vec::new();
-        let mut published: BTreeMap<&NodeName, &Published> = BTreeMap::new();
+        let mut published: BTreeMap<&NodeName, &ManifestVersion> = BTreeMap::new();
         for subject in self.changes.since(after) {
             match subject {
-                Subject::Status(node) => {
-                    let heard = self.statuses.heard(node, now).into_iter();
-                    for (age_ms, json) in heard {
+                ChangeKey::Status(node) => {
+                    let latest = self.statuses.latest(node, now).into_iter();
+                    for (age_ms, json) in latest {
                         statuses.extend_from_slice(if statuses.is_empty() { b"" } else { b"," });
                         statuses.extend_from_slice(format!("{{\"age_ms\":{age_ms},\"status\":").as_bytes());
                         statuses.extend_from_slice(json);
                         statuses.push(b'}');
                     }
                 }
-                Subject::Manifest(node) => {
-                    published.extend(self.manifests.published(node).map(|held| (node, held)));
+                ChangeKey::Manifest(node) => {
+                    published.extend(self.manifests.published(node).map(|version| (node, version)));
                 }
-                Subject::Join(node, csr) => joins.extend(self.joins.pending(node, csr)),
+                ChangeKey::Join(node, csr) => joins.extend(self.joins.pending(node, csr)),
             }
         }
         let mut out = format!("{{\"cursor\":{},\"statuses\":[", self.changes.newest()).into_bytes();

@@ -21,81 +21,87 @@ use rustix::process::Signal;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
-use crate::actions::Actor;
+use crate::actions::ActionExecutor;
 use crate::artifact_store::FetchError;
-use crate::host::files::{FileError, make_dir, parent, write_whole};
+use crate::host::files::{FileError, make_dir, parent, write_atomic};
 use crate::identity::{Identity, IdentityError, ManifestError};
 use crate::paths::Paths;
 use crate::state_file::{StateFile, StateFileError};
-use crate::sync::apart;
-use trial::own_program;
+use crate::sync::run_blocking;
+use trial::running_binary_digest;
 
-/// How long a successor may take to say whether it can go on.
-const CHECK_PATIENCE: Duration = Duration::from_secs(30);
-/// The signals by which others end a program, as who is short of memory does; every other is its own doing.
-const ENDS: [i32; 4] =
+/// The timeout for the new binary's `check` command.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Signals that come from outside, for example from the OOM killer. Any other signal is the binary's own
+/// fault.
+const EXTERNAL_SIGNALS: [i32; 4] =
     [Signal::KILL.as_raw(), Signal::TERM.as_raw(), Signal::INT.as_raw(), Signal::HUP.as_raw()];
-/// What is read of its words.
-const WORDS: u64 = 2000;
+/// How many bytes of the `check` command's stderr are read.
+const MAX_STDERR_BYTES: u64 = 2000;
 
-/// Why an agent is not succeeded.
+/// Why a self-update failed.
 #[derive(Debug, thiserror::Error)]
-pub enum SuccessionError {
-    /// Its program did not come.
-    #[error("fetch the agent")]
+pub enum SelfUpdateError {
+    /// Downloading the new binary failed.
+    #[error("failed to download the new agent")]
     Fetch(#[source] Arc<FetchError>),
-    /// Files were not laid down.
-    #[error("lay down the agent")]
+    /// Writing the new binary or its input failed.
+    #[error("failed to stage the new agent")]
     File(#[from] FileError),
-    /// There was no thread for work that waits for the disk.
-    #[error("no thread for work on the disk")]
+    /// A blocking disk task could not run.
+    #[error("failed to run a blocking disk task")]
     NoThread,
-    /// It cannot be run on this machine.
-    #[error("run the agent")]
+    /// The new binary could not be executed.
+    #[error("failed to run the new agent")]
     Run(#[source] io::Error),
-    /// It did not say in time whether it can go on.
-    #[error("the agent did not say within {} s whether it can go on", CHECK_PATIENCE.as_secs())]
-    Late,
-    /// It was killed before it could say so.
-    #[error("the agent was killed before it said whether it can go on: {0}")]
+    /// The compatibility check timed out.
+    #[error("the new agent's compatibility check did not finish within {} s", CHECK_TIMEOUT.as_secs())]
+    TimedOut,
+    /// The compatibility check was killed by an external signal.
+    #[error("the new agent was killed during its compatibility check: {0}")]
     Killed(ExitStatus),
-    /// It said that it cannot go on.
-    #[error("the agent cannot go on here: {0}")]
-    Unfit(String),
+    /// The compatibility check failed.
+    #[error("the new agent cannot run on this node: {0}")]
+    Incompatible(String),
 }
 
-impl SuccessionError {
-    /// Whether it is the program's own fault: then it is not tried again.
+impl SelfUpdateError {
+    /// Whether the binary itself is at fault, so that the update is not retried.
     pub fn is_final(&self) -> bool {
         match self {
-            // Whatever else keeps it from being run is the machine's trouble, and may pass.
+            // Other errors are problems of the machine, and may be temporary.
             Self::Run(error) => [Errno::NOEXEC, Errno::ACCESS, Errno::NOENT]
                 .iter()
                 .any(|errno| error.raw_os_error() == Some(errno.raw_os_error())),
-            Self::Unfit(_) => true,
-            // A machine that is short of time or memory may have both again.
-            Self::Late | Self::Killed(_) | Self::Fetch(_) | Self::File(_) | Self::NoThread => false,
+            Self::Incompatible(_) => true,
+            // An overloaded machine may recover.
+            Self::TimedOut | Self::Killed(_) | Self::Fetch(_) | Self::File(_) | Self::NoThread => false,
         }
     }
 
-    /// Whether it was asked, and nothing was heard of it.
-    pub fn is_silence(&self) -> bool {
-        matches!(self, Self::Late | Self::Killed(_))
+    /// Whether the compatibility check started but gave no result.
+    pub fn is_unresponsive(&self) -> bool {
+        matches!(self, Self::TimedOut | Self::Killed(_))
     }
 }
 
-/// Brings the program `blob` here, and lets it say that it can go on with `signed`. Then its trial may begin.
-pub async fn prepare(actor: &Actor, signed: &SignedManifest, blob: &Blob) -> Result<(), SuccessionError> {
-    let paths = actor.paths.clone();
-    let fetched = actor.context.depot.fetch(blob).await.map_err(SuccessionError::Fetch)?;
-    let next = paths.next_program();
-    apart(move || lay_down(&fetched, &next)).await.ok_or(SuccessionError::NoThread)??;
+/// Downloads and stages the binary `blob`, and runs its compatibility check against `signed`. The trial boot
+/// can start afterwards.
+pub async fn prepare(
+    executor: &ActionExecutor,
+    signed: &SignedManifest,
+    blob: &Blob,
+) -> Result<(), SelfUpdateError> {
+    let paths = executor.paths.clone();
+    let fetched = executor.context.artifact_store.fetch(blob).await.map_err(SelfUpdateError::Fetch)?;
+    let next = paths.next_binary();
+    run_blocking(move || stage_binary(&fetched, &next)).await.ok_or(SelfUpdateError::NoThread)??;
     let text = serde_json::to_vec(signed).expect("a manifest is plain data");
-    write_whole(&paths.offered(), &text, 0o600)?;
-    ask(&paths).await
+    write_atomic(&paths.offered_manifest(), &text, 0o600)?;
+    run_check(&paths).await
 }
 
-fn lay_down(from: &Path, to: &Path) -> Result<(), FileError> {
+fn stage_binary(from: &Path, to: &Path) -> Result<(), FileError> {
     make_dir(parent(to))?;
     let copy = || {
         fs::copy(from, to)?;
@@ -103,96 +109,97 @@ fn lay_down(from: &Path, to: &Path) -> Result<(), FileError> {
         file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
         file.sync_all()
     };
-    copy().map_err(FileError::of("lay down", to))
+    copy().map_err(FileError::context("install", to))
 }
 
-/// Has the next program read all that it would begin with.
-async fn ask(paths: &Paths) -> Result<(), SuccessionError> {
-    let mut child = Command::new(paths.next_program())
+/// Runs the `check` command of the staged binary.
+async fn run_check(paths: &Paths) -> Result<(), SelfUpdateError> {
+    let mut child = Command::new(paths.next_binary())
         .arg("--root")
         .arg(paths.root())
         .arg("check")
-        .arg(paths.offered())
+        .arg(paths.offered_manifest())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(SuccessionError::Run)?;
-    let words = child.stderr.take();
-    let told = async {
-        let mut said = Vec::new();
-        if let Some(words) = words {
-            // What cannot be read was not said; the exit code decides.
-            let _: io::Result<usize> = words.take(WORDS).read_to_end(&mut said).await;
+        .map_err(SelfUpdateError::Run)?;
+    let pipe = child.stderr.take();
+    let finished = async {
+        let mut stderr = Vec::new();
+        if let Some(pipe) = pipe {
+            // A read error is ignored; the exit status decides.
+            let _: io::Result<usize> = pipe.take(MAX_STDERR_BYTES).read_to_end(&mut stderr).await;
         }
-        child.wait().await.map(|status| (status, said))
+        child.wait().await.map(|status| (status, stderr))
     };
-    let (status, said) = tokio::time::timeout(CHECK_PATIENCE, told)
+    let (status, stderr) = tokio::time::timeout(CHECK_TIMEOUT, finished)
         .await
-        .map_err(|_| SuccessionError::Late)?
-        .map_err(SuccessionError::Run)?;
+        .map_err(|_| SelfUpdateError::TimedOut)?
+        .map_err(SelfUpdateError::Run)?;
     match status.signal() {
-        Some(signal) if ENDS.contains(&signal) => Err(SuccessionError::Killed(status)),
+        Some(signal) if EXTERNAL_SIGNALS.contains(&signal) => Err(SelfUpdateError::Killed(status)),
         _ if status.success() => Ok(()),
-        _ => Err(SuccessionError::Unfit(in_a_line(status, &said))),
+        _ => Err(SelfUpdateError::Incompatible(one_line_summary(status, &stderr))),
     }
 }
 
-fn in_a_line(status: ExitStatus, said: &[u8]) -> String {
-    let said = String::from_utf8_lossy(said);
-    let words: Vec<&str> = said.split_whitespace().collect();
+fn one_line_summary(status: ExitStatus, stderr: &[u8]) -> String {
+    let stderr = String::from_utf8_lossy(stderr);
+    let words: Vec<&str> = stderr.split_whitespace().collect();
     if words.is_empty() { status.to_string() } else { words.join(" ") }
 }
 
-/// Why this agent could not go on where it is asked.
+/// Why this binary failed its compatibility check.
 #[derive(Debug, thiserror::Error)]
-pub enum UnfitError {
-    /// It cannot tell who the node is.
-    #[error("find out who this node is")]
+pub enum CompatibilityError {
+    /// The node's identity cannot be loaded.
+    #[error("failed to load the node's identity")]
     Identity(#[from] IdentityError),
     /// The node has no certificate.
     #[error("this node has not joined")]
     NotJoined,
-    /// What the agent before it remembers cannot be used.
-    #[error("remember")]
-    Ledger(#[from] StateFileError),
+    /// The state file of the previous agent cannot be used.
+    #[error("failed to load the node state")]
+    NodeState(#[from] StateFileError),
     /// The manifest that was offered cannot be read.
-    #[error("read `{path}`")]
+    #[error("failed to read `{path}`")]
     Offered {
         /// The file.
         path: String,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It is not JSON.
-    #[error("understand what was offered")]
-    Form(#[from] serde_json::Error),
-    /// It is not taken.
-    #[error("take up the manifest that was offered")]
+    /// The offered manifest is not valid JSON.
+    #[error("failed to parse the offered manifest")]
+    Parse(#[from] serde_json::Error),
+    /// The offered manifest failed verification.
+    #[error("rejected the offered manifest")]
     Manifest(#[from] ManifestError),
-    /// It is for another node, or names another agent.
-    #[error("the manifest that was offered is for {0}")]
+    /// The offered manifest is for another node or another agent binary.
+    #[error("the offered manifest is for {0}")]
     Other(String),
-    /// This program cannot be read.
+    /// This binary cannot be read to compute its digest.
     #[error(transparent)]
-    Program(#[from] FileError),
+    Binary(#[from] FileError),
 }
 
-/// `check FILE`: whether this program could go on here, and with the signed manifest in the file. It changes nothing.
-pub fn check_command(root: &Path, offered: &str) -> Result<(), UnfitError> {
+/// Implements `check FILE`: verifies that this binary can use the node's state and the signed manifest in the
+/// file. Changes nothing.
+pub fn check_command(root: &Path, offered: &str) -> Result<(), CompatibilityError> {
     let identity = Identity::load(root)?;
-    identity.tls()?.ok_or(UnfitError::NotJoined)?;
-    StateFile::open(&Paths::new(root).ledger(), &identity)?;
-    let text =
-        fs::read(offered).map_err(|source| UnfitError::Offered { path: offered.to_owned(), source })?;
+    identity.tls()?.ok_or(CompatibilityError::NotJoined)?;
+    StateFile::open(&Paths::new(root).state_file(), &identity)?;
+    let text = fs::read(offered)
+        .map_err(|source| CompatibilityError::Offered { path: offered.to_owned(), source })?;
     let manifest = identity.verify(&serde_json::from_slice(&text)?)?;
-    let own = own_program()?;
+    let own = running_binary_digest()?;
     if manifest.node != identity.node {
-        return Err(UnfitError::Other(manifest.node.to_string()));
+        return Err(CompatibilityError::Other(manifest.node.to_string()));
     }
     if manifest.agent.digest != own {
-        return Err(UnfitError::Other(format!("the agent {}", manifest.agent.digest.short())));
+        return Err(CompatibilityError::Other(format!("the agent {}", manifest.agent.digest.short())));
     }
     Ok(())
 }

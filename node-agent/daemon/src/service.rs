@@ -1,4 +1,5 @@
-//! The service: who this node is, then everything that runs beside each other on one thread.
+//! The agent service: loads the node's identity, then runs the API and the main loop concurrently on one
+//! thread.
 
 use std::future::Future;
 use std::io;
@@ -11,51 +12,51 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::actions::{Actor, facts};
+use crate::actions::{ActionExecutor, facts};
 use crate::api::{self, ApiError, Context};
-use crate::converge::{Converger, Peers, first_status};
+use crate::converge::{Converger, PeerHandler, first_status};
 use crate::error::chain;
 use crate::host::files::FileError;
 use crate::host::net::bind_any;
 use crate::host::systemd::Systemd;
-use crate::identity::join::until_admitted;
+use crate::identity::join::wait_for_certificate;
 use crate::identity::{Identity, IdentityError, Tls};
 use crate::paths::Paths;
-use crate::self_update::trial::{self, Succession};
+use crate::self_update::trial::{self, SelfUpdateState};
 use crate::state_file::{StateFile, StateFileError};
 
 /// Why the agent cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
-    /// It does not know who it is.
-    #[error("find out who this node is")]
+    /// The node's identity cannot be loaded.
+    #[error("failed to load the node's identity")]
     Identity(#[from] IdentityError),
-    /// Half-done things could not be swept away.
-    #[error("tidy up")]
-    Tidy(#[from] FileError),
-    /// What it remembers cannot be used.
-    #[error("remember")]
-    Ledger(#[from] StateFileError),
-    /// What came of the agent before it cannot be told.
-    #[error("find out which agent this is")]
-    Succession(#[source] FileError),
-    /// Its API cannot be served.
-    #[error("prepare the API")]
+    /// Temporary files could not be removed.
+    #[error("failed to clean up temporary files")]
+    Cleanup(#[from] FileError),
+    /// The node state file cannot be used.
+    #[error("failed to load the node state")]
+    NodeState(#[from] StateFileError),
+    /// The self-update state cannot be loaded.
+    #[error("failed to load the self-update state")]
+    SelfUpdate(#[source] FileError),
+    /// The API could not be set up.
+    #[error("failed to set up the API")]
     Api(#[from] ApiError),
-    /// The port of its API is taken.
-    #[error("listen on port {port}")]
+    /// The API port could not be bound.
+    #[error("failed to listen on port {port}")]
     Listen {
         /// The port.
         port: u16,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The system refuses what every program needs.
-    #[error("start the runtime")]
+    /// The async runtime or the signal handlers could not be set up.
+    #[error("failed to start the runtime")]
     Runtime(#[source] io::Error),
 }
 
-/// Runs the agent until it is told to end. What it started goes on then.
+/// Runs the agent until it receives SIGTERM or SIGINT. Components keep running afterwards.
 pub fn run(paths: &Paths) -> Result<(), ServiceError> {
     let level = std::env::var("CASTRUM_LOG").ok().and_then(|level| level.parse().ok());
     tracing_subscriber::fmt()
@@ -75,68 +76,74 @@ pub fn run(paths: &Paths) -> Result<(), ServiceError> {
 }
 
 async fn serve(paths: &Paths) -> Result<(), ServiceError> {
-    let stop = ended_by_signal().map_err(ServiceError::Runtime)?;
+    let stop = shutdown_signal().map_err(ServiceError::Runtime)?;
     let mut stop = std::pin::pin!(stop);
     let identity = Identity::load(paths.root())?;
-    tracing::info!(node = %identity.node, cluster = %identity.cluster, "this node");
-    facts::tidy(paths)?;
-    let succession = Succession::open(paths).map_err(ServiceError::Succession)?;
-    if !succession.is_on_trial() {
-        tell_ready();
+    tracing::info!(node = %identity.node, cluster = %identity.cluster, "starting the node agent");
+    facts::clean_up(paths)?;
+    let self_update = SelfUpdateState::open(paths).map_err(ServiceError::SelfUpdate)?;
+    if !self_update.is_on_trial() {
+        notify_ready();
     }
     let tls = tokio::select! {
-        tls = until_admitted(&identity) => tls?,
+        tls = wait_for_certificate(&identity) => tls?,
         () = &mut stop => return Ok(()),
     };
-    converge(paths, identity, tls, succession, stop).await
+    converge(paths, identity, tls, self_update, stop).await
 }
 
 async fn converge(
     paths: &Paths,
     identity: Arc<Identity>,
     tls: Tls,
-    succession: Succession,
+    self_update: SelfUpdateState,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServiceError> {
-    let machine = StateFile::open(&paths.ledger(), &identity)?;
-    let (say, said) = watch::channel(first_status(&identity, paths, &succession));
-    // The newest manifest is asked for at each start, also if it is held: it says which agent shall run.
+    let machine = StateFile::open(&paths.state_file(), &identity)?;
+    let (status_sender, status) = watch::channel(first_status(&identity, paths, &self_update));
+    // Request the newest manifest at every start, even if it is stored, because it determines which agent
+    // binary should run.
     let (offer, offered) = watch::channel(None);
     let (accept, accepted) = watch::channel(None);
-    let peers = Arc::new(Peers::new(tls.clone(), accepted));
-    let context = Context::new(Arc::clone(&identity), tls.clone(), peers, said)?;
+    let peers = Arc::new(PeerHandler::new(tls.clone(), accepted));
+    let context = Context::new(Arc::clone(&identity), tls.clone(), peers, status)?;
     let port = identity.api_port;
     let listener =
         bind_any(port, TcpListener::bind).await.map_err(|source| ServiceError::Listen { port, source })?;
     let systemd = Systemd::default();
-    let actor = Actor { paths: paths.clone(), context: Arc::clone(&context), tls, systemd: systemd.clone() };
+    let executor =
+        ActionExecutor { paths: paths.clone(), context: Arc::clone(&context), tls, systemd: systemd.clone() };
     tokio::spawn(systemd.run());
     tokio::spawn(api::serve(Arc::clone(&context), listener));
-    let trial = succession.is_on_trial().then(|| paths.clone());
-    tokio::spawn(come_up(Arc::clone(&context), trial, offer));
+    let trial = self_update.is_on_trial().then(|| paths.clone());
+    tokio::spawn(pass_trial_and_follow(Arc::clone(&context), trial, offer));
     tokio::spawn(api::report(context));
-    Converger::new(Arc::new(actor), machine, succession, say, accept).run(offered, stop).await;
-    tracing::info!("ended; what runs on this node goes on");
+    Converger::new(Arc::new(executor), machine, self_update, status_sender, accept).run(offered, stop).await;
+    tracing::info!("the agent stopped; components keep running");
     Ok(())
 }
 
-/// Follows what the masters say. An agent on trial first shows that it is heard: what only it understands is not taken up
-/// before.
-async fn come_up(context: Arc<Context>, trial: Option<Paths>, offer: watch::Sender<Option<SignedManifest>>) {
+/// Follows the masters' manifests. An agent in its trial boot first proves that it can communicate, so that
+/// it applies nothing that the previous agent could not handle after a rollback.
+async fn pass_trial_and_follow(
+    context: Arc<Context>,
+    trial: Option<Paths>,
+    offer: watch::Sender<Option<SignedManifest>>,
+) {
     if let Some(paths) = trial {
-        context.is_heard().await;
-        api::answers(&context).await;
+        context.wait_until_acknowledged().await;
+        api::wait_until_serving(&context).await;
         if let Err(error) = trial::pass(&paths) {
-            tracing::error!(error = chain(&error), "cannot end the trial of this agent");
+            tracing::error!(error = chain(&error), "failed to complete this agent's trial boot");
             return;
         }
-        tracing::info!("this agent has come up in the place of the one before it");
-        tell_ready();
+        tracing::info!("the agent update succeeded");
+        notify_ready();
     }
     api::follow(context, offer).await;
 }
 
-fn ended_by_signal() -> io::Result<impl Future<Output = ()>> {
+fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {
@@ -148,9 +155,9 @@ fn ended_by_signal() -> io::Result<impl Future<Output = ()>> {
 }
 
 /// Tells a service manager that waits for it (`Type=notify`) that the agent is ready.
-fn tell_ready() {
+fn notify_ready() {
     let Ok(path) = std::env::var("NOTIFY_SOCKET") else { return };
-    let told = UnixDatagram::unbound().and_then(|socket| match path.strip_prefix('@') {
+    let sent = UnixDatagram::unbound().and_then(|socket| match path.strip_prefix('@') {
         Some(name) => {
             use std::os::linux::net::SocketAddrExt as _;
             let address = std::os::unix::net::SocketAddr::from_abstract_name(name)?;
@@ -158,7 +165,7 @@ fn tell_ready() {
         }
         None => socket.send_to(b"READY=1", &path),
     });
-    if let Err(error) = told {
-        tracing::warn!(%error, "cannot tell the service manager that the agent is ready");
+    if let Err(error) = sent {
+        tracing::warn!(%error, "failed to notify systemd that the agent is ready");
     }
 }

@@ -8,31 +8,31 @@ use castrum_model::manifest::{Manifest, SignedManifest};
 use castrum_model::names::NodeName;
 
 use crate::error::chain;
-use crate::host::files::{FileError, read_if_there, write_whole};
+use crate::host::files::{FileError, read_if_exists, write_atomic};
 use crate::identity::{Identity, ManifestError};
 
 /// Why the state file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateFileError {
-    /// It could not be read or written.
-    #[error("use the ledger")]
+    /// The file could not be read or written.
+    #[error("failed to access the state file")]
     File(#[from] FileError),
-    /// It cannot be parsed.
-    #[error("understand the ledger `{}`", path.display())]
-    Form {
+    /// The file cannot be parsed.
+    #[error("failed to parse the state file `{}`", path.display())]
+    Parse {
         /// The file.
         path: PathBuf,
         /// The parse error.
         source: serde_json::Error,
     },
-    /// It has another format version.
-    #[error("the ledger has the form {found}, and this agent understands {STATE_FORMAT} only")]
+    /// The file has an unsupported format version.
+    #[error("the state file has format version {found}, but this agent supports only {STATE_FORMAT}")]
     Format {
         /// The version in the file.
         found: u32,
     },
     /// The state could not be serialized.
-    #[error("write the ledger as JSON")]
+    #[error("failed to serialize the node state")]
     Json(#[source] serde_json::Error),
 }
 
@@ -46,10 +46,10 @@ pub struct StateFile {
 impl StateFile {
     /// Loads the state machine from `path`. A missing file is an empty state.
     pub fn open(path: &Path, identity: &Arc<Identity>) -> Result<NodeMachine<Self>, StateFileError> {
-        let state: NodeState<SignedManifest> = match read_if_there(path)? {
+        let state: NodeState<SignedManifest> = match read_if_exists(path)? {
             None => NodeState::default(),
             Some(text) => serde_json::from_slice(&text)
-                .map_err(|source| StateFileError::Form { path: path.to_owned(), source })?,
+                .map_err(|source| StateFileError::Parse { path: path.to_owned(), source })?,
         };
         if state.format_version != STATE_FORMAT {
             return Err(StateFileError::Format { found: state.format_version });
@@ -72,7 +72,7 @@ impl Backend for StateFile {
     }
 
     fn is_trusted(&self, signed: &SignedManifest) -> bool {
-        self.identity.vouch(signed).is_ok()
+        self.identity.verify_signature(signed).is_ok()
     }
 
     fn verify(&self, signed: &SignedManifest) -> Result<Arc<Manifest>, ManifestError> {
@@ -81,7 +81,7 @@ impl Backend for StateFile {
 
     fn save(&mut self, state: &NodeState<SignedManifest>) -> Result<(), StateFileError> {
         let text = serde_json::to_vec(state).map_err(StateFileError::Json)?;
-        Ok(write_whole(&self.path, &text, 0o600)?)
+        Ok(write_atomic(&self.path, &text, 0o600)?)
     }
 
     fn describe(error: &StateFileError) -> String {

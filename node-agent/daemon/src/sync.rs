@@ -3,12 +3,12 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Runs blocking work on a short-lived thread. Returns `None` if the thread cannot be started or panics.
-pub(crate) async fn apart<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (tell, told) = tokio::sync::oneshot::channel();
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name("disk".to_owned()).stack_size(256 * 1024);
-    // The receiver may be gone by then, which is its right.
-    thread.spawn(move || drop(tell.send(work()))).ok()?;
-    told.await.ok()
+    // The receiver may have been dropped, which is not an error.
+    thread.spawn(move || drop(sender.send(work()))).ok()?;
+    receiver.await.ok()
 }
 
 /// Locks `mutex`, also if another thread panicked while holding it.

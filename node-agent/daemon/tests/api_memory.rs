@@ -1,4 +1,5 @@
-//! What streaming a large blob takes of memory. Alone in its process, because it looks at the whole of it.
+//! Measures the memory used to stream a large blob. This test has its own binary because it measures the
+//! whole process.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot be set up has failed")]
 
@@ -13,7 +14,7 @@ use std::time::Instant;
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
 
-use world::World;
+use world::TestCluster;
 
 const SIZE: u64 = 200 << 20;
 
@@ -24,21 +25,21 @@ fn memory(field: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn a_blob_of_200_mib_takes_a_few_of_memory_at_both_ends() {
-    let world = World::new(1);
+async fn streaming_a_200_mib_blob_uses_little_memory() {
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let node = world.agent(7).await;
     let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
     let mebibyte = vec![7; 1 << 20];
     (0..SIZE >> 20).for_each(|_| hash.update(&mebibyte));
     let digest = Digest::from_bytes(hash.finish().as_ref().try_into().unwrap());
-    master.ctx.depot.put(&digest, &mut std::io::repeat(7).take(SIZE)).unwrap();
+    master.ctx.artifact_store.put(&digest, &mut std::io::repeat(7).take(SIZE)).unwrap();
 
     let before = memory("VmRSS:");
-    // Forgets the highest mark of memory so far.
+    // Reset the peak resident set size.
     fs::write("/proc/self/clear_refs", "5").unwrap();
     let begun = Instant::now();
-    node.ctx.depot.fetch(&Blob { digest, size: SIZE }).await.unwrap();
+    node.ctx.artifact_store.fetch(&Blob { digest, size: SIZE }).await.unwrap();
     let grown = memory("VmHWM:").saturating_sub(before);
     println!("200 MiB in {:?}, both ends together grew by {} KiB", begun.elapsed(), grown >> 10);
     assert!(grown < 8 << 20, "{grown} bytes");

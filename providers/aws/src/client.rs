@@ -1,5 +1,4 @@
-//! The clients of the services: whom they speak for, where, and how long they wait. They do not retry: one place of the
-//! installer does.
+//! Builds the AWS SDK clients. SDK retries are disabled, because the engine retries.
 
 use std::time::Duration;
 
@@ -12,9 +11,9 @@ use castrum_provider::Failure;
 use crate::failure::invalid;
 use crate::settings::Settings;
 
-/// How long a connection may take, and one call.
-const CONNECT: Duration = Duration::from_secs(5);
-const CALL: Duration = Duration::from_secs(30);
+/// Timeouts for connecting and for one API call.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One client for each service.
 pub(crate) struct Clients {
@@ -23,11 +22,14 @@ pub(crate) struct Clients {
     pub(crate) sts: aws_sdk_sts::Client,
 }
 
-/// The clients, by the settings of the site and what the environment and the profile of whoever runs this say.
+/// Builds the clients from the site's settings, the environment and the user's AWS profile.
 pub(crate) async fn connect(settings: &Settings) -> Result<Clients, Failure> {
     let ring = tls::Provider::Rustls(tls::rustls_provider::CryptoMode::Ring);
     let http = aws_smithy_http_client::Builder::new().tls_provider(ring).build_https();
-    let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT).operation_attempt_timeout(CALL).build();
+    let timeouts = TimeoutConfig::builder()
+        .connect_timeout(CONNECT_TIMEOUT)
+        .operation_attempt_timeout(CALL_TIMEOUT)
+        .build();
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12())
         .http_client(http)
         .retry_config(RetryConfig::disabled())
@@ -40,8 +42,8 @@ pub(crate) async fn connect(settings: &Settings) -> Result<Clients, Failure> {
     }
     let config = loader.load().await;
     if config.region().is_none() {
-        return Err(invalid("no region is named for provider `aws`".to_owned())
-            .with_hint("set `region: eu-central-1` or another one for the site, or AWS_REGION"));
+        return Err(invalid("no region is configured for provider `aws`".to_owned())
+            .with_hint("set `region` for the site, as in `region: eu-central-1`, or set `AWS_REGION`"));
     }
     Ok(Clients {
         ec2: aws_sdk_ec2::Client::new(&config),

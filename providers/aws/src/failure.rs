@@ -1,5 +1,5 @@
-//! What the service answers when it refuses, in the classes of the contract. Of an error only its code and its message are
-//! told, never the request: that may hold boot data.
+//! Maps AWS errors to the contract's failure classes. Only the error code and message are reported, never the
+//! request, which may contain user data.
 
 use std::error::Error;
 
@@ -8,73 +8,79 @@ use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
 use castrum_provider::{Failure, FailureClass};
 
-/// A refusal with its code, for those who know what to do about some of them.
+/// A failure with its AWS error code, so that callers can handle specific codes.
 #[derive(Debug)]
-pub(crate) struct Fault {
+pub(crate) struct ApiError {
     code: Option<String>,
     failure: Failure,
 }
 
-impl Fault {
-    /// Whether the code is one of these.
-    pub(crate) fn is(&self, codes: &[&str]) -> bool {
+impl ApiError {
+    /// Whether the error code matches one of the patterns.
+    pub(crate) fn has_code(&self, codes: &[&str]) -> bool {
         self.code.as_deref().is_some_and(|code| codes.iter().any(|pattern| matches(pattern, code)))
     }
 }
 
-impl From<Fault> for Failure {
-    fn from(fault: Fault) -> Self {
-        fault.failure
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        error.failure
     }
 }
 
-/// What is said of a call that found nothing of the kind.
+/// Error code patterns for a resource that does not exist.
 pub(crate) const NOT_FOUND: &[&str] = &["*.NotFound*", "*NotFound", "*.Unknown", "*NotFoundException"];
 
-const CREDENTIALS: &str =
-    "set AWS_PROFILE or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and see `aws sts get-caller-identity`";
-const RIGHTS: &str = "give the user or the role the right to make this call, or ask who runs the account";
-const ROOM: &str = "set `instanceType` or `zones` of the site to others, or try again later";
-const QUOTA: &str = "see Service Quotas in the console of the account, and ask for more";
-const VCPUS: &str =
-    "ask for more of the quota `Running On-Demand Standard instances` (L-1216C47A) in Service Quotas";
-const SPOTS: &str =
-    "ask for more of the quota `All Standard Spot Instance Requests` (L-34B43A08) in Service Quotas";
-const ADDRESSES: &str = "ask for more of the quota `EC2-VPC Elastic IPs` (L-0263D0A3) in Service Quotas";
-const NETWORKS: &str = "ask for more of the quota `VPCs per Region` (L-F678F1CE) in Service Quotas";
+const CREDENTIALS_HINT: &str = "set `AWS_PROFILE`, or `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and check with `aws sts \
+     get-caller-identity`";
+const PERMISSIONS_HINT: &str =
+    "grant the IAM user or role permission for this call, or ask the account's administrator";
+const CAPACITY_HINT: &str = "change the site's `instanceType` or `zones`, or try again later";
+const QUOTA_HINT: &str = "request a quota increase in the Service Quotas console";
+const VCPU_QUOTA_HINT: &str =
+    "request an increase of `Running On-Demand Standard instances` (L-1216C47A) in Service Quotas";
+const SPOT_QUOTA_HINT: &str =
+    "request an increase of `All Standard Spot Instance Requests` (L-34B43A08) in Service Quotas";
+const ELASTIC_IP_QUOTA_HINT: &str =
+    "request an increase of `EC2-VPC Elastic IPs` (L-0263D0A3) in Service Quotas";
+const VPC_QUOTA_HINT: &str = "request an increase of `VPCs per Region` (L-F678F1CE) in Service Quotas";
 
-/// The codes by class, the first that matches counts; `*` stands for any text.
-const TABLE: &[(&str, FailureClass, Option<&str>)] = &[
+/// Error code patterns with their class and hint. The first match wins, and `*` matches any text.
+const ERROR_CLASSES: &[(&str, FailureClass, Option<&str>)] = &[
     ("RequestLimitExceeded", Throttled, None),
     ("Throttl*", Throttled, None),
     ("*RequestThrottled*", Throttled, None),
     ("TooManyRequests*", Throttled, None),
     ("EC2ThrottledException", Throttled, None),
     ("InsufficientFreeAddressesInSubnet", Exhausted, Some("set a larger `cidr` for the network of the site")),
-    ("Insufficient*Capacity*", Exhausted, Some(ROOM)),
-    ("VcpuLimitExceeded", Exhausted, Some(VCPUS)),
-    ("InstanceLimitExceeded", Exhausted, Some(VCPUS)),
-    ("MaxSpotInstanceCountExceeded", Exhausted, Some(SPOTS)),
-    ("AddressLimitExceeded", Exhausted, Some(ADDRESSES)),
-    ("VpcLimitExceeded", Exhausted, Some(NETWORKS)),
-    ("*LimitExceeded*", Exhausted, Some(QUOTA)),
-    ("*Quota*", Exhausted, Some(QUOTA)),
-    ("TooMany*", Exhausted, Some(QUOTA)),
-    ("AuthFailure", Denied, Some(CREDENTIALS)),
-    ("UnauthorizedOperation", Denied, Some(RIGHTS)),
-    ("AccessDenied*", Denied, Some(RIGHTS)),
-    ("*ExpiredToken*", Denied, Some(CREDENTIALS)),
-    ("RequestExpired", Denied, Some("set the clock of this machine")),
-    ("InvalidClientTokenId", Denied, Some(CREDENTIALS)),
-    ("SignatureDoesNotMatch", Denied, Some(CREDENTIALS)),
-    ("UnrecognizedClient*", Denied, Some(CREDENTIALS)),
-    ("IncompleteSignature", Denied, Some(CREDENTIALS)),
-    ("MissingAuthenticationToken", Denied, Some(CREDENTIALS)),
-    ("InvalidAccessKeyId", Denied, Some(CREDENTIALS)),
-    ("OptInRequired", Denied, Some("opt in to the service or the region in the console of the account")),
-    ("PendingVerification", Denied, Some("the account is being verified: wait, or ask the support")),
-    ("Blocked", Denied, Some("the account is blocked: ask the support")),
-    ("OperationNotPermitted", Denied, Some("see whether something protects it, like termination protection")),
+    ("Insufficient*Capacity*", Exhausted, Some(CAPACITY_HINT)),
+    ("VcpuLimitExceeded", Exhausted, Some(VCPU_QUOTA_HINT)),
+    ("InstanceLimitExceeded", Exhausted, Some(VCPU_QUOTA_HINT)),
+    ("MaxSpotInstanceCountExceeded", Exhausted, Some(SPOT_QUOTA_HINT)),
+    ("AddressLimitExceeded", Exhausted, Some(ELASTIC_IP_QUOTA_HINT)),
+    ("VpcLimitExceeded", Exhausted, Some(VPC_QUOTA_HINT)),
+    ("*LimitExceeded*", Exhausted, Some(QUOTA_HINT)),
+    ("*Quota*", Exhausted, Some(QUOTA_HINT)),
+    ("TooMany*", Exhausted, Some(QUOTA_HINT)),
+    ("AuthFailure", Denied, Some(CREDENTIALS_HINT)),
+    ("UnauthorizedOperation", Denied, Some(PERMISSIONS_HINT)),
+    ("AccessDenied*", Denied, Some(PERMISSIONS_HINT)),
+    ("*ExpiredToken*", Denied, Some(CREDENTIALS_HINT)),
+    ("RequestExpired", Denied, Some("synchronize this host's clock")),
+    ("InvalidClientTokenId", Denied, Some(CREDENTIALS_HINT)),
+    ("SignatureDoesNotMatch", Denied, Some(CREDENTIALS_HINT)),
+    ("UnrecognizedClient*", Denied, Some(CREDENTIALS_HINT)),
+    ("IncompleteSignature", Denied, Some(CREDENTIALS_HINT)),
+    ("MissingAuthenticationToken", Denied, Some(CREDENTIALS_HINT)),
+    ("InvalidAccessKeyId", Denied, Some(CREDENTIALS_HINT)),
+    ("OptInRequired", Denied, Some("opt in to the service or the region in the AWS console")),
+    ("PendingVerification", Denied, Some("AWS is verifying the account: wait, or contact AWS Support")),
+    ("Blocked", Denied, Some("the account is blocked: contact AWS Support")),
+    (
+        "OperationNotPermitted",
+        Denied,
+        Some("check whether the resource is protected, for example by termination protection"),
+    ),
     ("DependencyViolation", NotReady, None),
     ("*InUse*", NotReady, None),
     ("*IncorrectState*", NotReady, None),
@@ -95,7 +101,7 @@ const TABLE: &[(&str, FailureClass, Option<&str>)] = &[
     ("Unavailable", Transient, None),
     ("RequestTimeout*", Transient, None),
     ("UnsupportedOperation", Unsupported, None),
-    ("Unsupported", Unsupported, Some(ROOM)),
+    ("Unsupported", Unsupported, Some(CAPACITY_HINT)),
     ("Invalid*", Invalid, None),
     ("Malformed*", Invalid, None),
     ("Missing*", Invalid, None),
@@ -103,10 +109,13 @@ const TABLE: &[(&str, FailureClass, Option<&str>)] = &[
     ("Unknown*", Invalid, None),
 ];
 
-/// How long to wait after a throttled call: the time in which its bucket of tokens gets one more, in milliseconds. From
-/// "Request throttling for the Amazon EC2 API" (docs.aws.amazon.com/ec2/latest/devguide/ec2-api-throttling.html) and the page
-/// of the same name for load balancers, whose actions share a further bucket that gets ten a second.
-const REFILL: &[(&str, u64)] = &[
+/// The delay after a throttled call, in milliseconds: the time in which the action's token bucket gains one
+/// token.
+///
+/// From "Request throttling for the Amazon EC2 API"
+/// (docs.aws.amazon.com/ec2/latest/devguide/ec2-api-throttling.html) and the equivalent page for load
+/// balancers, whose actions also share a bucket that gains ten tokens per second.
+const TOKEN_REFILL_MS: &[(&str, u64)] = &[
     ("DescribeInstances", 100),
     ("DescribeNetworkInterfaces", 100),
     ("DescribeSecurityGroups", 100),
@@ -133,7 +142,7 @@ const REFILL: &[(&str, u64)] = &[
     ("*", 200),
 ];
 
-/// Whether the code is what the pattern says.
+/// Whether `code` matches the glob `pattern`.
 fn matches(pattern: &str, code: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = parts.next().and_then(|start| code.strip_prefix(start)) else { return false };
@@ -148,9 +157,9 @@ fn matches(pattern: &str, code: &str) -> bool {
     rest.is_empty()
 }
 
-/// The class of a code, with its remedy.
+/// The failure class and hint for an error code.
 fn classify(code: &str, status: u16) -> (FailureClass, Option<&'static str>) {
-    match TABLE.iter().find(|(pattern, ..)| matches(pattern, code)) {
+    match ERROR_CLASSES.iter().find(|(pattern, ..)| matches(pattern, code)) {
         Some((_, class, hint)) => (*class, *hint),
         None if status == 429 => (Throttled, None),
         None if status >= 500 => (Transient, None),
@@ -158,52 +167,53 @@ fn classify(code: &str, status: u16) -> (FailureClass, Option<&'static str>) {
     }
 }
 
-/// What the service said, without the part of it that only the service can read.
+/// Formats an AWS error without the encoded authorization message, which is unreadable without
+/// `sts:DecodeAuthorizationMessage`.
 fn message(operation: &str, code: &str, text: &str) -> String {
     let text = text.split("Encoded authorization failure").next().unwrap_or_default().trim();
-    format!("{operation} was refused: {code}: {text}").trim_end_matches([':', ' ']).to_owned()
+    format!("{operation} failed: {code}: {text}").trim_end_matches([':', ' ']).to_owned()
 }
 
-fn refused(operation: &str, code: Option<&str>, text: Option<&str>, status: u16) -> Failure {
+fn service_failure(operation: &str, code: Option<&str>, text: Option<&str>, status: u16) -> Failure {
     let Some(code) = code else {
         let class = if status >= 500 { Transient } else { Invalid };
-        return Failure::new(class, format!("{operation} failed: the service answered {status}"));
+        return Failure::new(class, format!("{operation} failed with HTTP status {status}"));
     };
     let (class, hint) = classify(code, status);
     let mut failure = Failure::new(class, message(operation, code, text.unwrap_or_default()));
     failure.hint = match code {
         "UnauthorizedOperation" => {
-            Some(format!("give the right `ec2:{operation}`, or ask who runs the account"))
+            Some(format!("grant the IAM permission `ec2:{operation}`, or ask the account's administrator"))
         }
         _ => hint.map(str::to_owned),
     };
     if class == Throttled {
         failure.retry_after_ms =
-            REFILL.iter().find(|(pattern, _)| matches(pattern, operation)).map(|(_, wait)| *wait);
+            TOKEN_REFILL_MS.iter().find(|(pattern, _)| matches(pattern, operation)).map(|(_, wait)| *wait);
     }
     failure
 }
 
-/// A call that never came to an answer.
-fn unanswered(operation: &str, error: &(dyn Error + 'static)) -> Failure {
+/// The failure of a call that received no response.
+fn transport_failure(operation: &str, error: &(dyn Error + 'static)) -> Failure {
     let mut last = String::new();
     let mut cause = Some(error);
     while let Some(error) = cause {
         match error.downcast_ref::<CredentialsError>() {
             Some(CredentialsError::ProviderTimedOut(_)) | None => {}
             Some(_) => {
-                let text = format!("{operation} was not sent: there are no credentials for it");
-                return Failure::new(Denied, text).with_hint(CREDENTIALS);
+                let text = format!("failed to send {operation}: no AWS credentials were found");
+                return Failure::new(Denied, text).with_hint(CREDENTIALS_HINT);
             }
         }
         last = error.to_string();
         cause = error.source();
     }
-    Failure::new(Transient, format!("{operation} got no answer: {last}"))
+    Failure::new(Transient, format!("{operation} received no response: {last}"))
 }
 
-/// Turns the error of a call into what the contract says about it.
-pub(crate) fn fault<E, R>(operation: &'static str) -> impl FnOnce(SdkError<E, R>) -> Fault
+/// Returns a function that converts and classifies the SDK error of `operation`.
+pub(crate) fn api_error<E, R>(operation: &'static str) -> impl FnOnce(SdkError<E, R>) -> ApiError
 where
     E: ProvideErrorMetadata + Error + 'static,
     R: AsStatus + std::fmt::Debug + 'static,
@@ -213,23 +223,26 @@ where
         let (code, mut failure) = match &error {
             SdkError::ServiceError(service) => {
                 let meta = service.err();
-                (meta.code().map(str::to_owned), refused(operation, meta.code(), meta.message(), status))
+                (
+                    meta.code().map(str::to_owned),
+                    service_failure(operation, meta.code(), meta.message(), status),
+                )
             }
-            // An answer that cannot be read, from something in between or a service in trouble.
+            // A proxy or an overloaded service returned a response that cannot be parsed.
             SdkError::ResponseError(_) => {
-                let text = format!("{operation} got an answer that cannot be read ({status})");
+                let text = format!("{operation} returned a malformed response (HTTP status {status})");
                 (None, Failure::new(Transient, text))
             }
-            _ => (None, unanswered(operation, &error)),
+            _ => (None, transport_failure(operation, &error)),
         };
-        failure.at = Some(operation.to_owned());
-        Fault { code, failure }
+        failure.operation = Some(operation.to_owned());
+        ApiError { code, failure }
     }
 }
 
-/// The status of an answer.
+/// Access to the HTTP status of a response.
 pub(crate) trait AsStatus {
-    /// The number of the status.
+    /// The HTTP status code.
     fn status(&self) -> u16;
 }
 
@@ -247,20 +260,20 @@ pub(crate) fn invalid(message: String) -> Failure {
     Failure::new(FailureClass::Invalid, message)
 }
 
-pub(crate) fn not_ours(message: String) -> Failure {
-    Failure::new(FailureClass::NotOurs, message)
+pub(crate) fn not_owned(message: String) -> Failure {
+    Failure::new(FailureClass::NotOwned, message)
 }
 
-/// A name that exists already without our label on it.
-pub(crate) fn taken_name(what: &str, name: &str) -> Failure {
-    not_ours(format!("the {what} `{name}` exists already, and is not this cluster's"))
-        .with_hint("remove it if nobody needs it")
+/// The failure for a name that is used by a resource without this cluster's tags.
+pub(crate) fn name_conflict(kind: &str, name: &str) -> Failure {
+    not_owned(format!("the {kind} `{name}` already exists and does not belong to this cluster"))
+        .with_hint("delete it if it is no longer needed")
 }
 
 /// Treats "not found" from a delete call as success.
-pub(crate) fn gone(deleted: Result<(), Fault>) -> Result<(), Failure> {
+pub(crate) fn ignore_not_found(deleted: Result<(), ApiError>) -> Result<(), Failure> {
     match deleted {
-        Err(fault) if fault.is(NOT_FOUND) => Ok(()),
+        Err(error) if error.has_code(NOT_FOUND) => Ok(()),
         deleted => Ok(deleted?),
     }
 }
@@ -270,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_stands_for_any_text() {
+    fn star_in_error_code_pattern_matches_any_text() {
         for (pattern, code, matched) in [
             ("A", "A", true),
             ("A", "AB", false),
@@ -287,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_have_their_class() {
+    fn aws_error_codes_map_to_failure_classes() {
         for (code, class) in [
             ("RequestLimitExceeded", Throttled),
             ("Throttling", Throttled),
@@ -320,42 +333,43 @@ mod tests {
     }
 
     #[test]
-    fn what_is_short_comes_with_the_quota_and_what_is_throttled_with_the_wait() {
+    fn quota_errors_name_the_quota_and_throttling_errors_set_a_delay() {
         for (code, quota) in [
             ("VcpuLimitExceeded", "L-1216C47A"),
             ("AddressLimitExceeded", "L-0263D0A3"),
             ("VpcLimitExceeded", "L-F678F1CE"),
         ] {
-            let hint = refused("X", Some(code), None, 400).hint.unwrap_or_default();
+            let hint = service_failure("X", Some(code), None, 400).hint.unwrap_or_default();
             assert!(hint.contains(quota), "{code}: {hint}");
         }
-        let wait = |operation| refused(operation, Some("RequestLimitExceeded"), None, 503).retry_after_ms;
+        let wait =
+            |operation| service_failure(operation, Some("RequestLimitExceeded"), None, 503).retry_after_ms;
         assert_eq!(
             [wait("DescribeVpcs"), wait("RunInstances"), wait("CreateVpc"), wait("CreateNatGateway")],
             [Some(50), Some(500), Some(200), Some(1000)]
         );
-        assert_eq!(refused("CreateVpc", Some("InternalError"), None, 500).retry_after_ms, None);
+        assert_eq!(service_failure("CreateVpc", Some("InternalError"), None, 500).retry_after_ms, None);
     }
 
     #[test]
-    fn only_code_and_message_are_told() {
+    fn errors_report_only_the_code_and_message() {
         let text = "You are not authorized. Encoded authorization failure message: 0123456789abcdef";
-        let failure = refused("CreateVpc", Some("UnauthorizedOperation"), Some(text), 403);
-        assert_eq!(failure.message, "CreateVpc was refused: UnauthorizedOperation: You are not authorized.");
+        let failure = service_failure("CreateVpc", Some("UnauthorizedOperation"), Some(text), 403);
+        assert_eq!(failure.message, "CreateVpc failed: UnauthorizedOperation: You are not authorized.");
         assert_eq!(
             failure.hint.as_deref(),
-            Some("give the right `ec2:CreateVpc`, or ask who runs the account")
+            Some("grant the IAM permission `ec2:CreateVpc`, or ask the account's administrator")
         );
-        assert_eq!(refused("A", Some("B"), None, 400).message, "A was refused: B");
-        assert_eq!(refused("A", None, None, 502).class, Transient);
+        assert_eq!(service_failure("A", Some("B"), None, 400).message, "A failed: B");
+        assert_eq!(service_failure("A", None, None, 502).class, Transient);
     }
 
     #[test]
-    fn missing_credentials_are_told_apart_from_a_dead_line() {
+    fn missing_credentials_are_distinguished_from_connection_errors() {
         let missing = CredentialsError::not_loaded("none");
-        let failure = unanswered("CreateVpc", &missing);
-        assert_eq!((failure.class, failure.hint.as_deref()), (Denied, Some(CREDENTIALS)));
+        let failure = transport_failure("CreateVpc", &missing);
+        assert_eq!((failure.class, failure.hint.as_deref()), (Denied, Some(CREDENTIALS_HINT)));
         let dead = std::io::Error::other("connection refused");
-        assert_eq!(unanswered("CreateVpc", &dead).class, Transient);
+        assert_eq!(transport_failure("CreateVpc", &dead).class, Transient);
     }
 }

@@ -1,27 +1,27 @@
-//! Machine images: the newest of a release, and what has to be known of one to start from it.
+//! Finds the newest AMI of a release and reads an AMI's root volume.
 
 use async_trait::async_trait;
 use aws_sdk_ec2::types::{Image, ImageState};
-use castrum_provider::{Failure, Images};
+use castrum_provider::{Failure, ImageLookup};
 
-use crate::failure::{fault, invalid};
+use crate::failure::{api_error, invalid};
 use crate::list::filter;
 use crate::settings::ImageName;
-use crate::site::{Place, Root, lock};
+use crate::site::{AwsProvider, RootVolume, lock};
 
-/// The release that machines start from where nothing names an image.
-const RELEASE: &str = "debian-12";
+/// The release to use when a machine specifies no image.
+const DEFAULT_RELEASE: &str = "debian-12";
 
 #[async_trait]
-impl Images for Place {
+impl ImageLookup for AwsProvider {
     async fn find(&self, release: &str) -> Result<String, Failure> {
         let name = self.settings.image.clone().unwrap_or_else(|| ImageName::of_release(release));
         let call = self.ec2.describe_images().owners(&name.owner).filters(filter("name", &name.name));
         let call = call.filters(filter("state", "available")).filters(filter("architecture", "x86_64"));
         let found: Result<Vec<Image>, _> = call.into_paginator().items().send().collect().await;
-        let found = found.map_err(fault("DescribeImages"))?;
+        let found = found.map_err(api_error("DescribeImages"))?;
         newest(&found).ok_or_else(|| {
-            let text = format!("no image of {release} is named `{}` and owned by {}", name.name, name.owner);
+            let text = format!("found no {release} image named `{}` and owned by {}", name.name, name.owner);
             invalid(text).with_hint("set `image: {owner: ACCOUNT, name: PATTERN}` for the site")
         })
     }
@@ -32,27 +32,27 @@ fn newest(images: &[Image]) -> Option<String> {
     dated.max().map(|(_, id)| id.to_owned())
 }
 
-/// The image that a machine starts from.
-pub(crate) async fn image_of(place: &Place, named: Option<&str>) -> Result<String, Failure> {
+/// The AMI for a machine: the given id, or the newest image of the default release.
+pub(crate) async fn resolve_image(aws: &AwsProvider, named: Option<&str>) -> Result<String, Failure> {
     if let Some(id) = named {
         return Ok(id.to_owned());
     }
-    if let Some(id) = lock(&place.default_image).clone() {
+    if let Some(id) = lock(&aws.default_image).clone() {
         return Ok(id);
     }
-    let id = place.find(RELEASE).await?;
-    *lock(&place.default_image) = Some(id.clone());
+    let id = aws.find(DEFAULT_RELEASE).await?;
+    *lock(&aws.default_image) = Some(id.clone());
     Ok(id)
 }
 
-/// The root disk of an image; asked for once.
-pub(crate) async fn root_of(place: &Place, id: &str) -> Result<Root, Failure> {
-    if let Some(root) = lock(&place.roots).get(id) {
+/// The root volume of an image. The result is cached.
+pub(crate) async fn root_volume_of(aws: &AwsProvider, id: &str) -> Result<RootVolume, Failure> {
+    if let Some(root) = lock(&aws.root_volumes).get(id) {
         return Ok(root.clone());
     }
-    let found = place.ec2.describe_images().image_ids(id).send().await.map_err(fault("DescribeImages"));
+    let found = aws.ec2.describe_images().image_ids(id).send().await.map_err(api_error("DescribeImages"));
     let found = match found {
-        Err(fault) if fault.is(&["InvalidAMIID*"]) => None,
+        Err(fault) if fault.has_code(&["InvalidAMIID*"]) => None,
         found => found?
             .images
             .unwrap_or_default()
@@ -60,20 +60,20 @@ pub(crate) async fn root_of(place: &Place, id: &str) -> Result<Root, Failure> {
             .find(|image| image.state() == Some(&ImageState::Available)),
     };
     let image = found.ok_or_else(|| {
-        invalid(format!("there is no image `{id}` in the region"))
+        invalid(format!("image `{id}` does not exist in the region"))
             .with_hint("run `castrum upgrade --images` to pin the newest image")
     })?;
     let root = root(&image);
-    lock(&place.roots).insert(id.to_owned(), root.clone());
+    lock(&aws.root_volumes).insert(id.to_owned(), root.clone());
     Ok(root)
 }
 
-fn root(image: &Image) -> Root {
+fn root(image: &Image) -> RootVolume {
     let device = image.root_device_name().unwrap_or("/dev/xvda").to_owned();
     let mappings = image.block_device_mappings().iter();
     let mut own = mappings.filter(|mapping| mapping.device_name() == Some(&device));
     let gib = own.find_map(|mapping| mapping.ebs()?.volume_size()).unwrap_or(1);
-    Root { device, gib }
+    RootVolume { device, gib }
 }
 
 #[cfg(test)]
@@ -87,14 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_is_taken() {
+    fn newest_image_is_selected() {
         let images = [image("ami-2", "2026-03-01T00:00:00.000Z"), image("ami-1", "2026-09-01T00:00:00.000Z")];
         assert_eq!(newest(&images).as_deref(), Some("ami-1"));
         assert_eq!(newest(&[]), None);
     }
 
     #[test]
-    fn the_root_disk_is_the_one_that_the_image_names() {
+    fn root_volume_is_found_by_the_root_device_name() {
         let mapping = |name: &str, size| {
             let ebs = EbsBlockDevice::builder().volume_size(size).build();
             BlockDeviceMapping::builder().device_name(name).ebs(ebs).build()
@@ -102,6 +102,6 @@ mod tests {
         let image =
             Image::builder().root_device_name("/dev/xvda").block_device_mappings(mapping("/dev/xvdb", 99));
         let image = image.block_device_mappings(mapping("/dev/xvda", 8)).build();
-        assert_eq!(root(&image), Root { device: "/dev/xvda".to_owned(), gib: 8 });
+        assert_eq!(root(&image), RootVolume { device: "/dev/xvda".to_owned(), gib: 8 });
     }
 }

@@ -1,4 +1,4 @@
-//! What everything that is made carries, and by which it is found again: the labels of the contract, as tags.
+//! The contract's labels as AWS tags. Every created object is tagged, and later found by its tags.
 
 use std::collections::BTreeMap;
 
@@ -6,37 +6,37 @@ use aws_sdk_ec2::types::{ResourceType, Tag, TagSpecification};
 use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
 
-/// The digest of the spec that a resource was made from.
+/// The tag for the digest of the spec that a resource was created from.
 const SPEC: &str = "castrum-spec";
-/// Which part of a resource it is, where one consists of several.
+/// The tag that identifies one AWS object within a resource that consists of several.
 const PART: &str = "castrum-part";
-/// What the resource was put to, to tell later whether somebody else changed it.
+/// The tag that records the applied configuration, for drift detection.
 const STATE: &str = "castrum-state";
 /// The ID of the resource itself. A copy has another ID than its copied tag says, which proves that Castrum did not create it.
 const ID: &str = "castrum-id";
 /// The value of [`ID`] from the call that creates a resource until the end of its `ensure`.
 const PENDING: &str = "pending";
-/// What the console of the service shows.
+/// The display name in the AWS console.
 const NAME: &str = "Name";
 
-/// The tags of one thing.
+/// The tags of one AWS object.
 pub(crate) type Tags = BTreeMap<&'static str, String>;
 
-/// What the tags of a thing say, where they say that it is ours.
+/// The parsed tags of an AWS object that belongs to this cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Label {
-    /// The resource that it is, or is a part of.
+pub(crate) struct OwnerTags {
+    /// The resource that the object is part of.
     pub(crate) path: ResourcePath,
     /// The digest of the spec.
     pub(crate) spec: Option<Digest>,
-    /// What it was put to.
+    /// The applied configuration, for drift detection.
     pub(crate) state: Option<String>,
     part: Option<String>,
     name: Option<String>,
     id: Option<String>,
 }
 
-/// The name that people see.
+/// The value of the `Name` tag.
 fn name(cluster: &ClusterId, path: &ResourcePath) -> String {
     format!("{cluster}-{}-{}", path.kind, path.name)
 }
@@ -52,7 +52,7 @@ pub(crate) fn tags(cluster: &ClusterId, path: &ResourcePath, spec: &Digest, part
     ])
 }
 
-/// The same with what it was put to.
+/// Adds the tag that records the applied configuration.
 pub(crate) fn with_state(mut tags: Tags, state: &str) -> Tags {
     tags.insert(STATE, state.to_owned());
     tags
@@ -64,7 +64,7 @@ pub(crate) fn with_id(mut tags: Tags, id: &str) -> Tags {
     tags
 }
 
-impl Label {
+impl OwnerTags {
     /// Whether the creation of the resource has not been completed yet.
     pub(crate) fn is_pending(&self) -> bool {
         self.id.as_deref() == Some(PENDING)
@@ -75,7 +75,7 @@ impl Label {
         self.is_pending() || self.id.as_deref() == Some(id)
     }
 
-    /// What the tags say, if they say that the thing belongs to the cluster.
+    /// Parses tags. Returns `None` unless they name this cluster and a valid resource path.
     pub(crate) fn read<'a>(
         cluster: &ClusterId,
         tags: impl Iterator<Item = (&'a str, &'a str)>,
@@ -95,39 +95,40 @@ impl Label {
         })
     }
 
-    /// Whether the thing carries these tags.
-    pub(crate) fn carries(&self, tags: &Tags) -> bool {
-        let said = [
+    /// Whether the object already has the given spec, state, part and name tags.
+    pub(crate) fn matches(&self, tags: &Tags) -> bool {
+        let actual = [
             (SPEC, self.spec.as_ref().map(ToString::to_string)),
             (STATE, self.state.clone()),
             (PART, self.part.clone()),
             (NAME, self.name.clone()),
         ];
-        said.iter().all(|(key, value)| tags.get(key).is_none_or(|wanted| Some(wanted) == value.as_ref()))
+        actual.iter().all(|(key, value)| tags.get(key).is_none_or(|desired| Some(desired) == value.as_ref()))
     }
 
-    /// What somebody changed about the tags, as far as they tell it themselves.
+    /// Describes an incomplete creation or a manual change that is evident from the tags alone.
     pub(crate) fn drift(&self, cluster: &ClusterId) -> Option<&'static str> {
         match (&self.name, &self.spec) {
             _ if self.is_pending() => Some("its creation is not complete"),
             (Some(found), Some(_)) if *found == name(cluster, &self.path) => None,
-            (_, None) => Some("its tag `castrum-spec` is gone"),
-            _ => Some("its tag `Name` is another one than it was made with"),
+            (_, None) => Some("its `castrum-spec` tag is missing"),
+            _ => Some("its `Name` tag was changed"),
         }
     }
 }
 
-/// Tags in the words of the service.
+/// Converts tags to the EC2 API type.
 pub(crate) fn ec2_tags(tags: &Tags) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag::builder().key(*key).value(value).build()).collect()
 }
 
-/// Tags that a thing has from the call on that makes it.
+/// The tag specification for tagging an object atomically at creation.
 pub(crate) fn tagged(kind: ResourceType, tags: &Tags) -> TagSpecification {
     TagSpecification::builder().resource_type(kind).set_tags(Some(ec2_tags(tags))).build()
 }
 
-/// The tags for creating a resource that proves its ownership by the ID tag; `Place::retag` completes them.
+/// The tags for creating a resource that proves its ownership by the ID tag; `AwsProvider::retag` completes
+/// them.
 pub(crate) fn pending(kind: ResourceType, tags: &Tags) -> TagSpecification {
     tagged(kind, &with_id(tags.clone(), PENDING))
 }
@@ -140,31 +141,31 @@ mod tests {
         ClusterId::from_bytes([7; 6])
     }
 
-    fn label(tags: &Tags) -> Option<Label> {
-        Label::read(&cluster(), tags.iter().map(|(key, value)| (*key, value.as_str())))
+    fn label(tags: &Tags) -> Option<OwnerTags> {
+        OwnerTags::read(&cluster(), tags.iter().map(|(key, value)| (*key, value.as_str())))
     }
 
-    fn some() -> Tags {
+    fn sample_tags() -> Tags {
         let path = "here/network/nodes".parse().expect("a path");
         tags(&cluster(), &path, &Digest::of(b"spec"), "vpc")
     }
 
     #[test]
-    fn what_was_labelled_is_read_again() {
-        let label = label(&some()).expect("ours");
+    fn tags_round_trip() {
+        let label = label(&sample_tags()).expect("ours");
         assert_eq!(
             (label.path.to_string().as_str(), label.spec.clone()),
             ("here/network/nodes", Some(Digest::of(b"spec")))
         );
-        assert!(label.carries(&some()));
+        assert!(label.matches(&sample_tags()));
         assert_eq!(label.drift(&cluster()), None);
-        assert!(!label.carries(&with_state(some(), "x")));
+        assert!(!label.matches(&with_state(sample_tags(), "x")));
     }
 
     #[test]
-    fn what_is_anothers_or_no_path_is_not_ours() {
+    fn tags_of_another_cluster_or_with_an_invalid_path_are_ignored() {
         for (key, value) in [(CLUSTER_LABEL, "080808080808"), (RESOURCE_LABEL, "nodes")] {
-            let mut tags = some();
+            let mut tags = sample_tags();
             tags.insert(key, value.to_owned());
             assert_eq!(label(&tags), None, "{key}={value}");
             tags.remove(key);
@@ -173,12 +174,12 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_that_was_changed_shows() {
-        let mut changed = some();
+    fn changed_tag_is_reported_as_drift() {
+        let mut changed = sample_tags();
         changed.insert(NAME, "mine".to_owned());
         let read = label(&changed).expect("ours");
         assert!(read.drift(&cluster()).is_some_and(|text| text.contains("`Name`")));
-        assert!(!read.carries(&some()));
+        assert!(!read.matches(&sample_tags()));
         changed.remove(SPEC);
         assert!(
             label(&changed)

@@ -1,5 +1,5 @@
-//! The provider `aws`: machines of Amazon EC2 and what they stand on, for one site of one cluster, as an executable that
-//! speaks the provider protocol.
+//! The `aws` provider executable. Manages EC2 instances and their supporting resources for one site of one
+//! cluster.
 
 mod client;
 mod failure;
@@ -18,9 +18,10 @@ mod wait;
 
 use std::process::ExitCode;
 
-use castrum_provider::About;
+use castrum_provider::ProviderMetadata;
 
 fn main() -> ExitCode {
-    let about = About { name: "aws", version: env!("CARGO_PKG_VERSION"), validate: validate::validate };
-    castrum_provider::run(about, provider::open)
+    let info =
+        ProviderMetadata { name: "aws", version: env!("CARGO_PKG_VERSION"), validate: validate::validate };
+    castrum_provider::run(info, provider::open)
 }

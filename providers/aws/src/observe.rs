@@ -4,66 +4,66 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_ec2::types::{InternetGateway, NatGateway, RouteTable, Subnet, Vpc};
 use castrum_model::names::{ResourceKind, ResourcePath, Timestamp};
-use castrum_provider::{Blind, Failure, Observation, ResourceSeen, now};
+use castrum_provider::{Failure, Observation, ObservedResource, UnobservedSite, now};
 
-use crate::list::{Part, Scope};
+use crate::list::{OwnedObject, Scope};
 use crate::resources::load_balancer::list::Balancers;
-use crate::resources::machine::attachments::Around;
+use crate::resources::machine::attachments::RelatedListings;
 use crate::resources::subnet::nat;
 use crate::resources::{address, firewall, key, load_balancer, machine, network, placement, subnet, volume};
-use crate::site::Place;
+use crate::site::AwsProvider;
 
-/// What came of one look.
-struct Look<'a> {
-    place: &'a Place,
-    seen: BTreeMap<ResourcePath, ResourceSeen>,
-    blind: Vec<(ResourceKind, Failure)>,
+/// Collects the results of the listings.
+struct ObservationBuilder<'a> {
+    aws: &'a AwsProvider,
+    resources: BTreeMap<ResourcePath, ObservedResource>,
+    unobserved: Vec<(ResourceKind, Failure)>,
 }
 
-/// The paths of one kind among parts.
-fn paths<T>(kind: ResourceKind, parts: &[Part<T>]) -> BTreeSet<ResourcePath> {
+/// The distinct resource paths of one kind in `parts`.
+fn paths<T>(kind: ResourceKind, parts: &[OwnedObject<T>]) -> BTreeSet<ResourcePath> {
     parts.iter().map(|part| &part.label.path).filter(|path| path.kind == kind).cloned().collect()
 }
 
 /// The parts of one resource.
-fn of<T: Clone>(path: &ResourcePath, parts: &[Part<T>]) -> Vec<Part<T>> {
+fn parts_of<T: Clone>(path: &ResourcePath, parts: &[OwnedObject<T>]) -> Vec<OwnedObject<T>> {
     parts.iter().filter(|part| part.label.path == *path).cloned().collect()
 }
 
-impl Look<'_> {
-    fn add(&mut self, seen: Option<ResourceSeen>) {
-        if let Some(seen) = seen {
-            self.seen.insert(seen.path.clone(), seen);
+impl ObservationBuilder<'_> {
+    fn add(&mut self, observed: Option<ObservedResource>) {
+        if let Some(observed) = observed {
+            self.resources.insert(observed.path.clone(), observed);
         }
     }
 
-    fn simple<T: Clone>(
+    fn add_kind<T: Clone>(
         &mut self,
         kind: ResourceKind,
-        listed: Result<&[Part<T>], &Failure>,
-        judge: impl Fn(&Place, &ResourcePath, &[Part<T>]) -> Option<ResourceSeen>,
+        listed: Result<&[OwnedObject<T>], &Failure>,
+        status_of: impl Fn(&AwsProvider, &ResourcePath, &[OwnedObject<T>]) -> Option<ObservedResource>,
     ) {
         match listed {
-            Err(failure) => self.blind.push((kind, failure.clone())),
+            Err(failure) => self.unobserved.push((kind, failure.clone())),
             Ok(parts) => {
                 for path in paths(kind, parts) {
-                    self.add(judge(self.place, &path, &of(&path, parts)));
+                    self.add(status_of(self.aws, &path, &parts_of(&path, parts)));
                 }
             }
         }
     }
 
-    /// The observation that the contract asks for. Where nothing could be listed, the whole site is dark.
+    /// Builds the observation. If every listing failed, reports the whole site as unobserved.
     fn observation(self, identity: String, taken_at: Timestamp) -> Observation {
-        let site = &self.place.site;
-        let dark = self.blind.len() == KINDS.len();
-        let blind = match self.blind.first() {
-            Some((_, failure)) if dark => {
-                vec![Blind { site: site.clone(), kind: None, reason: failure.message.clone() }]
+        let site = &self.aws.site;
+        let all_failed = self.unobserved.len() == KINDS.len();
+        let unobserved = match self.unobserved.first() {
+            Some((_, failure)) if all_failed => {
+                vec![UnobservedSite { site: site.clone(), kind: None, reason: failure.message.clone() }]
             }
             _ => {
-                let all = self.blind.iter();
-                all.map(|(kind, failure)| Blind {
+                let all = self.unobserved.iter();
+                all.map(|(kind, failure)| UnobservedSite {
                     site: site.clone(),
                     kind: Some(*kind),
                     reason: failure.message.clone(),
@@ -71,11 +71,11 @@ impl Look<'_> {
                 .collect()
             }
         };
-        Observation { seen: self.seen, blind, identity: Some(identity), taken_at }
+        Observation { resources: self.resources, unobserved, identity: Some(identity), taken_at }
     }
 }
 
-/// The kinds that this place makes.
+/// The resource kinds that this provider supports.
 pub(crate) const KINDS: [ResourceKind; 9] = [
     ResourceKind::Network,
     ResourceKind::Address,
@@ -88,18 +88,19 @@ pub(crate) const KINDS: [ResourceKind; 9] = [
     ResourceKind::Machine,
 ];
 
-fn all<T>(listed: &Result<Vec<Part<T>>, Failure>) -> Result<&[Part<T>], &Failure> {
+fn all<T>(listed: &Result<Vec<OwnedObject<T>>, Failure>) -> Result<&[OwnedObject<T>], &Failure> {
     listed.as_ref().map(Vec::as_slice)
 }
 
-/// Looks at everything.
-pub(crate) async fn observe(place: &Place) -> Observation {
+/// Lists all of the cluster's resources at the site.
+pub(crate) async fn observe(aws: &AwsProvider) -> Observation {
     let (taken_at, scope) = (now(), Scope::All);
-    let identity = match place.identity().await {
+    let identity = match aws.identity().await {
         Ok(identity) => identity,
         Err(failure) => {
-            let blind = vec![Blind { site: place.site.clone(), kind: None, reason: failure.message }];
-            return Observation { blind, taken_at, ..Observation::default() };
+            let unobserved =
+                vec![UnobservedSite { site: aws.site.clone(), kind: None, reason: failure.message }];
+            return Observation { unobserved, taken_at, ..Observation::default() };
         }
     };
     let (
@@ -116,38 +117,39 @@ pub(crate) async fn observe(place: &Place) -> Observation {
         instances,
         balancers,
     ) = tokio::join!(
-        place.vpcs(scope),
-        place.internet_gateways(scope),
-        place.route_tables(scope),
-        place.subnets(scope),
-        place.nat_gateways(scope),
-        place.groups(scope),
-        place.addresses(scope),
-        place.keys(scope),
-        place.placements(scope),
-        place.volumes(scope),
-        place.instances(scope),
-        load_balancer::list::list(place, scope),
+        aws.vpcs(scope),
+        aws.internet_gateways(scope),
+        aws.route_tables(scope),
+        aws.subnets(scope),
+        aws.nat_gateways(scope),
+        aws.groups(scope),
+        aws.addresses(scope),
+        aws.keys(scope),
+        aws.placements(scope),
+        aws.volumes(scope),
+        aws.instances(scope),
+        load_balancer::list::list(aws, scope),
     );
-    let mut look = Look { place, seen: BTreeMap::new(), blind: Vec::new() };
-    look.networks(all(&vpcs), all(&internet), all(&tables));
-    look.subnets(all(&subnets), all(&nats), all(&tables));
-    look.simple(ResourceKind::Address, all(&addresses), address::judge);
-    look.simple(ResourceKind::Firewall, all(&groups), firewall::judge);
-    look.simple(ResourceKind::Key, all(&keys), key::judge);
-    look.simple(ResourceKind::Placement, all(&placements), placement::judge);
-    look.simple(ResourceKind::Volume, all(&volumes), volume::judge);
-    look.balancers(balancers.as_ref());
-    let around = Around { addresses: addresses.as_deref().ok(), balancers: balancers.as_ref().ok() };
-    look.simple(ResourceKind::Machine, all(&instances), |place, path, parts| {
-        machine::judge(place, path, parts, around)
+    let mut builder = ObservationBuilder { aws, resources: BTreeMap::new(), unobserved: Vec::new() };
+    builder.networks(all(&vpcs), all(&internet), all(&tables));
+    builder.subnets(all(&subnets), all(&nats), all(&tables));
+    builder.add_kind(ResourceKind::Address, all(&addresses), address::status_of);
+    builder.add_kind(ResourceKind::Firewall, all(&groups), firewall::status_of);
+    builder.add_kind(ResourceKind::Key, all(&keys), key::status_of);
+    builder.add_kind(ResourceKind::Placement, all(&placements), placement::status_of);
+    builder.add_kind(ResourceKind::Volume, all(&volumes), volume::status_of);
+    builder.balancers(balancers.as_ref());
+    let related =
+        RelatedListings { addresses: addresses.as_deref().ok(), balancers: balancers.as_ref().ok() };
+    builder.add_kind(ResourceKind::Machine, all(&instances), |aws, path, parts| {
+        machine::status_of(aws, path, parts, related)
     });
-    look.observation(identity, taken_at)
+    builder.observation(identity, taken_at)
 }
 
-type Listed<'a, T> = Result<&'a [Part<T>], &'a Failure>;
+type Listed<'a, T> = Result<&'a [OwnedObject<T>], &'a Failure>;
 
-impl Look<'_> {
+impl ObservationBuilder<'_> {
     fn networks(
         &mut self,
         vpcs: Listed<'_, Vpc>,
@@ -158,14 +160,15 @@ impl Look<'_> {
         let (vpcs, gateways, tables) = match (vpcs, internet, tables) {
             (Ok(vpcs), Ok(gateways), Ok(tables)) => (vpcs, gateways, tables),
             (Err(failure), ..) | (_, Err(failure), _) | (.., Err(failure)) => {
-                return self.blind.push((kind, failure.clone()));
+                return self.unobserved.push((kind, failure.clone()));
             }
         };
         let mut all = paths(kind, vpcs);
         all.extend(paths(kind, gateways).into_iter().chain(paths(kind, tables)));
         for path in all {
-            let (vpcs, gateways, tables) = (of(&path, vpcs), of(&path, gateways), of(&path, tables));
-            self.add(network::judge(self.place, &path, &network::Parts { vpcs, gateways, tables }));
+            let (vpcs, gateways, tables) =
+                (parts_of(&path, vpcs), parts_of(&path, gateways), parts_of(&path, tables));
+            self.add(network::status_of(self.aws, &path, &network::Parts { vpcs, gateways, tables }));
         }
     }
 
@@ -177,20 +180,20 @@ impl Look<'_> {
     ) {
         let kind = ResourceKind::Subnet;
         let (subnets, nats, tables) = match (subnets, nats, tables) {
-            (Ok(subnets), Ok(nats), Ok(tables)) => (subnets, nat::living(nats.to_vec()), tables),
+            (Ok(subnets), Ok(nats), Ok(tables)) => (subnets, nat::live(nats.to_vec()), tables),
             (Err(failure), ..) | (_, Err(failure), _) | (.., Err(failure)) => {
-                return self.blind.push((kind, failure.clone()));
+                return self.unobserved.push((kind, failure.clone()));
             }
         };
         let mut all = paths(kind, subnets);
         all.extend(paths(kind, &nats).into_iter().chain(paths(kind, tables)));
         for path in all {
             let parts = subnet::Parts {
-                subnets: of(&path, subnets),
-                tables: of(&path, tables),
-                gateways: of(&path, &nats),
+                subnets: parts_of(&path, subnets),
+                tables: parts_of(&path, tables),
+                gateways: parts_of(&path, &nats),
             };
-            self.add(subnet::judge(self.place, &path, &parts, tables));
+            self.add(subnet::status_of(self.aws, &path, &parts, tables));
         }
     }
 
@@ -198,14 +201,16 @@ impl Look<'_> {
         let kind = ResourceKind::LoadBalancer;
         let listed = match listed {
             Ok(listed) => listed,
-            Err(failure) => return self.blind.push((kind, failure.clone())),
+            Err(failure) => return self.unobserved.push((kind, failure.clone())),
         };
         let mut all = paths(kind, &listed.balancers);
         all.extend(paths(kind, &listed.targets));
         for path in all {
-            let parts =
-                Balancers { balancers: of(&path, &listed.balancers), targets: of(&path, &listed.targets) };
-            self.add(load_balancer::judge(self.place, &path, &parts));
+            let parts = Balancers {
+                balancers: parts_of(&path, &listed.balancers),
+                targets: parts_of(&path, &listed.targets),
+            };
+            self.add(load_balancer::status_of(self.aws, &path, &parts));
         }
     }
 }

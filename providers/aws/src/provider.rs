@@ -1,41 +1,42 @@
-//! The verbs of the contract over a site.
+//! Implements the `Provider` trait by dispatching on the resource kind.
 
 use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
-use castrum_model::resource::Property;
+use castrum_model::resource::MachineProperty;
 use castrum_provider::{
-    Abilities, Change, Ensured, Failure, FailureClass, Hello, Images, MachineSpec, Observation, Power,
-    Provider, Removed, ResourceSeen, ResourceSpec, Wanted,
+    Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, ImageLookup,
+    MachineSpec, Observation, ObservedResource, PowerControl, Provider, RemoveOutcome, ResourceSpec,
 };
 
 use crate::failure::invalid;
 use crate::resources::machine::launch;
 use crate::resources::{address, firewall, key, load_balancer, machine, network, placement, subnet, volume};
 use crate::settings::Settings;
-use crate::site::Place;
+use crate::site::AwsProvider;
 use crate::{client, observe, preflight};
 
-/// Opens the site that the greeting names. Asks nobody but for credentials, and changes nothing.
-pub(crate) async fn open(hello: Hello) -> Result<Place, Failure> {
+/// Builds the provider for the site in `hello`. Loads credentials but changes nothing.
+pub(crate) async fn open(hello: Hello) -> Result<AwsProvider, Failure> {
     let settings = Settings::read(&hello.settings)?;
     let clients = client::connect(&settings).await?;
-    Ok(Place::new(hello.cluster, hello.site, settings, clients))
+    Ok(AwsProvider::new(hello.cluster, hello.site, settings, clients))
 }
 
-impl Place {
-    async fn make(&self, wanted: &Wanted) -> Result<(Change, ResourceSeen), Failure> {
-        match &wanted.spec {
-            ResourceSpec::Network(spec) => network::ensure(self, wanted, spec).await,
-            ResourceSpec::Address => address::ensure(self, wanted).await,
-            ResourceSpec::Subnet(spec) => subnet::ensure(self, wanted, spec).await,
-            ResourceSpec::Firewall(spec) => firewall::ensure(self, wanted, spec).await,
-            ResourceSpec::Key(spec) => key::ensure(self, wanted, spec).await,
-            ResourceSpec::Placement => placement::ensure(self, wanted).await,
-            ResourceSpec::Volume(spec) => volume::ensure(self, wanted, spec).await,
-            ResourceSpec::LoadBalancer(spec) => load_balancer::ensure(self, wanted, spec).await,
-            ResourceSpec::Machine(spec) => Box::pin(machine::ensure(self, wanted, spec)).await,
+impl AwsProvider {
+    async fn ensure_resource(&self, request: &EnsureRequest) -> Result<(Change, ObservedResource), Failure> {
+        match &request.spec {
+            ResourceSpec::Network(spec) => network::ensure(self, request, spec).await,
+            ResourceSpec::Address => address::ensure(self, request).await,
+            ResourceSpec::Subnet(spec) => subnet::ensure(self, request, spec).await,
+            ResourceSpec::Firewall(spec) => firewall::ensure(self, request, spec).await,
+            ResourceSpec::Key(spec) => key::ensure(self, request, spec).await,
+            ResourceSpec::Placement => placement::ensure(self, request).await,
+            ResourceSpec::Volume(spec) => volume::ensure(self, request, spec).await,
+            ResourceSpec::LoadBalancer(spec) => load_balancer::ensure(self, request, spec).await,
+            ResourceSpec::Machine(spec) => Box::pin(machine::ensure(self, request, spec)).await,
             ResourceSpec::Image(_) => {
-                let text = format!("`{}`: images are looked up here, and not made", wanted.path);
+                let text =
+                    format!("cannot create `{}`: provider `aws` only looks up existing images", request.path);
                 Err(Failure::new(FailureClass::Unsupported, text))
             }
         }
@@ -43,17 +44,23 @@ impl Place {
 }
 
 #[async_trait]
-impl Provider for Place {
-    fn abilities(&self) -> Abilities {
-        Abilities {
+impl Provider for AwsProvider {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
             provider: "aws".to_owned(),
             kinds: observe::KINDS.to_vec(),
-            boot_data: true,
+            user_data: true,
             power: true,
             stale_ms: self.settings.stale_ms,
             image_names: true,
-            // Another type wants the instance stopped, and further disks are mounted by boot data.
-            fixed: [Property::Cpus, Property::Memory, Property::Disks, Property::Zone].into(),
+            // Changing the instance type requires a stop, and data disks are mounted by user data.
+            immutable: [
+                MachineProperty::Cpus,
+                MachineProperty::Memory,
+                MachineProperty::Disks,
+                MachineProperty::Zone,
+            ]
+            .into(),
             identity: true,
             machine_settings: Role::ALL
                 .map(|role| (role, launch::machine_settings(&self.settings, role)))
@@ -65,21 +72,26 @@ impl Provider for Place {
         Box::pin(observe::observe(self)).await
     }
 
-    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
-        if wanted.path.kind != wanted.spec.kind() {
-            return Err(invalid(format!("`{}` cannot be a {}", wanted.path, wanted.spec.kind())));
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+        if request.path.kind != request.spec.kind() {
+            return Err(invalid(format!(
+                "`{}` does not match its spec, which is of kind {}",
+                request.path,
+                request.spec.kind()
+            )));
         }
-        let lock = self.lock_of(&wanted.path);
-        let _held = lock.lock().await;
-        match self.make(wanted).await {
-            // The tags were written; a listing may still show the ones before.
-            Ok((change, seen)) => {
-                Ok(Ensured { change, seen: ResourceSeen { spec: Some(wanted.spec.digest()), ..seen } })
-            }
+        let lock = self.lock_of(&request.path);
+        let _guard = lock.lock().await;
+        match self.ensure_resource(request).await {
+            // The tags were written, but a stale listing may still show the old digest.
+            Ok((change, observed)) => Ok(EnsureResponse {
+                change,
+                resource: ObservedResource { spec: Some(request.spec.digest()), ..observed },
+            }),
             Err(failure) => {
-                // An id that was learnt may be of something that is gone: then the next call looks anew.
+                // A cached id may refer to a deleted object, so make the next call look it up again.
                 if !matches!(failure.class, FailureClass::Throttled | FailureClass::Transient) {
-                    for (kind, name) in wanted.spec.needs() {
+                    for (kind, name) in request.spec.dependencies() {
                         self.forget(&self.path(kind, name));
                     }
                 }
@@ -88,9 +100,9 @@ impl Provider for Place {
         }
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
         let lock = self.lock_of(path);
-        let _held = lock.lock().await;
+        let _guard = lock.lock().await;
         match path.kind {
             ResourceKind::Network => network::remove(self, path).await,
             ResourceKind::Address => address::remove(self, path).await,
@@ -101,15 +113,15 @@ impl Provider for Place {
             ResourceKind::Volume => volume::remove(self, path).await,
             ResourceKind::LoadBalancer => load_balancer::remove(self, path).await,
             ResourceKind::Machine => machine::remove(self, path).await,
-            ResourceKind::Image => Ok(Removed::Absent),
+            ResourceKind::Image => Ok(RemoveOutcome::Absent),
         }
     }
 
-    fn power(&self) -> Option<&dyn Power> {
+    fn power(&self) -> Option<&dyn PowerControl> {
         Some(self)
     }
 
-    fn images(&self) -> Option<&dyn Images> {
+    fn images(&self) -> Option<&dyn ImageLookup> {
         Some(self)
     }
 

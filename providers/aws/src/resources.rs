@@ -1,6 +1,7 @@
 //! One module per resource kind, and the lookup of the AWS IDs that one resource needs from another.
 //!
-//! Each module has `judge` (status from listed objects), `look` (list, then judge), `ensure` and `remove`.
+//! Each module has `status_of` (status from listed objects), `observe` (list, then derive the status),
+//! `ensure` and `remove`.
 
 pub(crate) mod address;
 pub(crate) mod firewall;
@@ -16,31 +17,31 @@ use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::Failure;
 
 use crate::failure::not_ready;
-use crate::site::Place;
+use crate::site::AwsProvider;
 
-impl Place {
-    /// The id of a part of a resource that must be there.
+impl AwsProvider {
+    /// The AWS id of one part of a resource. Fails with `NotReady` if the part does not exist.
     pub(crate) async fn resolve(&self, path: &ResourcePath, part: &'static str) -> Result<String, Failure> {
-        if let Some(id) = self.known(path, part) {
+        if let Some(id) = self.cached_id(path, part) {
             return Ok(id);
         }
-        // Judging what is found makes it known.
+        // Observing a resource caches its ids.
         match path.kind {
-            ResourceKind::Network => drop(network::look(self, path).await?),
-            ResourceKind::Subnet => drop(subnet::look(self, path).await?),
-            ResourceKind::Address => drop(address::look(self, path).await?),
-            ResourceKind::Firewall => drop(firewall::look(self, path).await?),
-            ResourceKind::Key => drop(key::look(self, path).await?),
-            ResourceKind::Placement => drop(placement::look(self, path).await?),
-            ResourceKind::Volume => drop(volume::look(self, path).await?),
-            ResourceKind::LoadBalancer => drop(load_balancer::look(self, path).await?),
+            ResourceKind::Network => drop(network::observe(self, path).await?),
+            ResourceKind::Subnet => drop(subnet::observe(self, path).await?),
+            ResourceKind::Address => drop(address::observe(self, path).await?),
+            ResourceKind::Firewall => drop(firewall::observe(self, path).await?),
+            ResourceKind::Key => drop(key::observe(self, path).await?),
+            ResourceKind::Placement => drop(placement::observe(self, path).await?),
+            ResourceKind::Volume => drop(volume::observe(self, path).await?),
+            ResourceKind::LoadBalancer => drop(load_balancer::observe(self, path).await?),
             ResourceKind::Image | ResourceKind::Machine => {}
         }
-        let missing = || not_ready(format!("`{path}` is needed first, and its {part} is not there yet"));
-        self.known(path, part).ok_or_else(missing)
+        let missing = || not_ready(format!("waiting for `{path}`, whose {part} does not exist yet"));
+        self.cached_id(path, part).ok_or_else(missing)
     }
 
-    /// The ids of several resources of one kind, in their order.
+    /// The ids of several resources of one kind, in the order of `names`.
     pub(crate) async fn resolve_all(
         &self,
         kind: ResourceKind,

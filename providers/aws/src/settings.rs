@@ -1,4 +1,4 @@
-//! What a blueprint says about a site of Amazon EC2, read and checked before anybody is asked.
+//! Parses the blueprint settings of an AWS site, without calling AWS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,10 +33,10 @@ const KNOWN: [(&str, &str); 11] = [
     ("stale", "a whole number of milliseconds, 0 or more"),
     ("zones", "a list of availability zones such as `[eu-central-1a]`"),
 ];
-/// EC2 is eventually consistent: what was made may be missing from a listing for some seconds.
+/// EC2 is eventually consistent: a new object may be missing from listings for this many milliseconds.
 const STALE_MS: u64 = 10_000;
-/// The account that publishes the images of Debian.
-const DEBIAN: &str = "136693071363";
+/// The AWS account that publishes the official Debian images.
+const DEBIAN_ACCOUNT: &str = "136693071363";
 
 /// A site's settings.
 #[derive(Debug, Clone, PartialEq)]
@@ -52,38 +52,38 @@ pub(crate) struct Settings {
     pub(crate) zones: Vec<String>,
 }
 
-/// Where machine images come from.
+/// Selects AMIs by owner and name.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ImageName {
-    /// The account that owns it.
+    /// The account that owns the image.
     pub(crate) owner: String,
-    /// Its name; `*` stands for any text.
+    /// The image name, in which `*` matches any text.
     pub(crate) name: String,
 }
 
 impl ImageName {
     /// The official image of a release, as in `debian-12`.
     pub(crate) fn of_release(release: &str) -> Self {
-        Self { owner: DEBIAN.to_owned(), name: format!("{release}-amd64-*") }
+        Self { owner: DEBIAN_ACCOUNT.to_owned(), name: format!("{release}-amd64-*") }
     }
 }
 
-/// Types that are named instead of chosen by size.
+/// The `instanceType` setting, which overrides the choice by machine size.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum InstanceTypes {
     #[default]
-    Chosen,
+    BySize,
     All(String),
     ByRole(BTreeMap<Role, String>),
 }
 
 impl InstanceTypes {
-    /// The type that is named for a role.
-    pub(crate) fn of(&self, role: Role) -> Option<&str> {
+    /// The configured instance type for a role, if any.
+    pub(crate) fn for_role(&self, role: Role) -> Option<&str> {
         match self {
-            Self::Chosen => None,
+            Self::BySize => None,
             Self::All(name) => Some(name),
             Self::ByRole(names) => names.get(&role).map(String::as_str),
         }
@@ -140,9 +140,9 @@ impl Reader<'_> {
     /// The `admin` ranges: sorted, without duplicates, and with the host bits cleared as EC2 does.
     fn admin(&mut self) -> Vec<IpNet> {
         const HINT: &str =
-            "name the ranges that you and the installer come from, as in `admin: [203.0.113.7/32]`";
+            "list the address ranges from which you run Castrum, as in `admin: [203.0.113.7/32]`";
         if self.settings.get("admin").is_none_or(|value| value.is_null() || *value == json!([])) {
-            let text = "setting `admin` of provider `aws` is missing: nobody could reach the machines";
+            let text = "setting `admin` of provider `aws` is missing, so the machines would be unreachable";
             self.problems.push(SettingProblem::new("admin", text, HINT));
         }
         let mut ranges = BTreeSet::new();
@@ -153,7 +153,8 @@ impl Reader<'_> {
             if has_address && let Ok(range) = text.parse::<IpNet>() {
                 ranges.insert(range.trunc());
             } else {
-                let text = format!("`{text}` in setting `admin` of provider `aws` is no range of addresses");
+                let text =
+                    format!("`{text}` in setting `admin` of provider `aws` is not a valid address range");
                 self.problems.push(SettingProblem::new("admin", text, HINT));
             }
         }
@@ -172,29 +173,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_has_a_default() {
+    fn omitted_settings_have_defaults() {
         let settings = read(&json!({ "admin": ["203.0.113.9/24", "203.0.113.0/24", "2001:db8::1/64"] }));
         let settings = settings.expect("settings");
         let admin: Vec<_> = settings.admin.iter().map(ToString::to_string).collect();
-        assert_eq!(admin, ["203.0.113.0/24", "2001:db8::/64"], "each range once, without the bits beyond it");
+        assert_eq!(
+            admin,
+            ["203.0.113.0/24", "2001:db8::/64"],
+            "ranges are deduplicated and their host bits cleared"
+        );
         assert_eq!((settings.stale_ms, settings.spot), (STALE_MS, false));
-        assert_eq!(settings.instance_type.of(Role::Master), None);
+        assert_eq!(settings.instance_type.for_role(Role::Master), None);
     }
 
     #[test]
-    fn types_are_named_for_all_or_by_role() {
+    fn instance_type_is_set_globally_or_per_role() {
         let admin = json!(["0.0.0.0/0"]);
         let all = read(&json!({ "admin": admin, "instanceType": "m7i.large" })).expect("settings");
-        assert_eq!(all.instance_type.of(Role::Agent), Some("m7i.large"));
+        assert_eq!(all.instance_type.for_role(Role::Agent), Some("m7i.large"));
         let roles = json!({ "master": "c7i.xlarge", "public-agent": "t3.small" });
         let roles = read(&json!({ "admin": admin, "instanceType": roles })).expect("settings").instance_type;
-        assert_eq!(roles.of(Role::Master), Some("c7i.xlarge"));
-        assert_eq!((roles.of(Role::Agent), roles.of(Role::PublicAgent)), (None, Some("t3.small")));
+        assert_eq!(roles.for_role(Role::Master), Some("c7i.xlarge"));
+        assert_eq!(
+            (roles.for_role(Role::Agent), roles.for_role(Role::PublicAgent)),
+            (None, Some("t3.small"))
+        );
     }
 
     #[test]
-    fn what_is_wrong_is_refused_with_a_hint() {
-        for (wrong, says, hint) in [
+    fn invalid_settings_are_rejected_with_a_hint() {
+        for (wrong, expected, hint) in [
             (json!({}), "`admin`", "admin: [203.0.113.7/32]"),
             (json!({ "admin": [] }), "`admin`", "admin: [203.0.113.7/32]"),
             (json!({ "admin": ["203.0.113.7"] }), "`203.0.113.7`", "admin: [203.0.113.7/32]"),
@@ -206,7 +214,7 @@ mod tests {
         ] {
             let failure = read(&wrong).expect_err("it is wrong");
             assert_eq!(failure.class, FailureClass::Invalid);
-            assert!(failure.message.contains(says), "{failure}");
+            assert!(failure.message.contains(expected), "{failure}");
             assert!(failure.hint.as_deref().unwrap_or_default().contains(hint), "{:?}", failure.hint);
         }
     }

@@ -5,19 +5,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, SiteName};
-use castrum_provider::{Failure, Wanted, idempotency_key};
+use castrum_provider::{EnsureRequest, Failure, idempotency_key};
 use tokio::sync::OnceCell;
 
 use crate::client::Clients;
-use crate::failure::{fault, invalid, not_ready};
-use crate::labels::{self, Label, Tags, ec2_tags};
+use crate::failure::{api_error, invalid, not_ready};
+use crate::labels::{self, OwnerTags, Tags, ec2_tags};
 use crate::settings::Settings;
 
-/// How often a token of a creation is taken anew, after what was made under the one before is gone.
-pub(crate) const LIVES: u32 = 16;
+/// How many client tokens a create tries. The token of a deleted object cannot be reused.
+pub(crate) const MAX_TOKEN_ATTEMPTS: u32 = 16;
 
-/// The site.
-pub(crate) struct Place {
+/// The provider for one AWS site.
+pub(crate) struct AwsProvider {
     pub(crate) cluster: ClusterId,
     pub(crate) site: SiteName,
     pub(crate) settings: Settings,
@@ -25,20 +25,20 @@ pub(crate) struct Place {
     pub(crate) elb: aws_sdk_elasticloadbalancingv2::Client,
     sts: aws_sdk_sts::Client,
     identity: OnceCell<String>,
-    /// The ids of resources by their path and part.
-    known: Mutex<BTreeMap<(ResourcePath, &'static str), String>>,
-    /// What this process made, and when: a listing may not show it yet.
-    fresh: Mutex<BTreeMap<(ResourcePath, &'static str), Instant>>,
-    /// What this process removed: a listing may show it for a while yet.
-    buried: Mutex<BTreeSet<String>>,
-    /// The instances that it saw terminated.
+    /// Cached AWS ids, by resource path and part.
+    id_cache: Mutex<BTreeMap<(ResourcePath, &'static str), String>>,
+    /// When this process created each object. Listings may not show a new object yet.
+    recently_created: Mutex<BTreeMap<(ResourcePath, &'static str), Instant>>,
+    /// The ids that this process deleted. Listings may still show them.
+    deleted_ids: Mutex<BTreeSet<String>>,
+    /// The instances that this process has observed as terminated.
     pub(crate) terminated: Mutex<BTreeSet<String>>,
-    /// Since when tokens are known to be taken by something that cannot be seen.
-    taken: Mutex<BTreeMap<String, Instant>>,
-    /// The image that machines start from where none is named.
+    /// When each client token was first found to belong to an object that is not listed.
+    unlisted_tokens: Mutex<BTreeMap<String, Instant>>,
+    /// The cached image for machines that specify none.
     pub(crate) default_image: Mutex<Option<String>>,
-    /// The root disks of images.
-    pub(crate) roots: Mutex<BTreeMap<String, Root>>,
+    /// The cached root volume of each image.
+    pub(crate) root_volumes: Mutex<BTreeMap<String, RootVolume>>,
     locks: Mutex<BTreeMap<ResourcePath, Arc<tokio::sync::Mutex<()>>>>,
 }
 
@@ -46,8 +46,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Place {
-    /// A place that nothing is known of yet.
+impl AwsProvider {
+    /// Creates the provider with empty caches.
     pub(crate) fn new(
         cluster: ClusterId,
         site: SiteName,
@@ -62,13 +62,13 @@ impl Place {
             elb,
             sts,
             identity: OnceCell::new(),
-            known: Mutex::default(),
-            fresh: Mutex::default(),
-            buried: Mutex::default(),
+            id_cache: Mutex::default(),
+            recently_created: Mutex::default(),
+            deleted_ids: Mutex::default(),
             terminated: Mutex::default(),
-            taken: Mutex::default(),
+            unlisted_tokens: Mutex::default(),
             default_image: Mutex::default(),
-            roots: Mutex::default(),
+            root_volumes: Mutex::default(),
             locks: Mutex::default(),
         }
     }
@@ -76,7 +76,8 @@ impl Place {
     /// The account and the region that the clients use. `GetCallerIdentity` needs no IAM permission.
     pub(crate) async fn identity(&self) -> Result<String, Failure> {
         let read = async || {
-            let caller = self.sts.get_caller_identity().send().await.map_err(fault("GetCallerIdentity"))?;
+            let caller =
+                self.sts.get_caller_identity().send().await.map_err(api_error("GetCallerIdentity"))?;
             match (caller.account(), self.ec2.config().region()) {
                 (Some(account), Some(region)) => Ok(format!("account {account}, region {region}")),
                 _ => Err(invalid("GetCallerIdentity returned no account".to_owned())),
@@ -85,7 +86,7 @@ impl Place {
         self.identity.get_or_try_init(read).await.cloned()
     }
 
-    /// Changes of one resource come one after the other.
+    /// The mutex that serializes changes to one resource.
     pub(crate) fn lock_of(&self, path: &ResourcePath) -> Arc<tokio::sync::Mutex<()>> {
         Arc::clone(lock(&self.locks).entry(path.clone()).or_default())
     }
@@ -95,95 +96,100 @@ impl Place {
         ResourcePath { site: self.site.clone(), kind, name: name.to_owned() }
     }
 
-    /// The tags of a part of what is wanted.
-    pub(crate) fn tags(&self, wanted: &Wanted, part: &str) -> Tags {
-        labels::tags(&self.cluster, &wanted.path, &wanted.spec.digest(), part)
+    /// The tags for one part of the requested resource.
+    pub(crate) fn tags(&self, request: &EnsureRequest, part: &str) -> Tags {
+        labels::tags(&self.cluster, &request.path, &request.spec.digest(), part)
     }
 
-    /// The token of a creation: the same part and life have the same.
-    pub(crate) fn token(&self, wanted: &Wanted, part: &str, life: u32) -> String {
-        format!("{}-{part}-{life}", idempotency_key(&self.cluster, &wanted.path))
+    /// The client token for creating a part. The same part and attempt always give the same token.
+    pub(crate) fn token(&self, request: &EnsureRequest, part: &str, attempt: u32) -> String {
+        format!("{}-{part}-{attempt}", idempotency_key(&self.cluster, &request.path))
     }
 
-    /// A name for what has to have one that is unique in the account.
+    /// The name for objects whose name must be unique in the account.
     pub(crate) fn name(&self, path: &ResourcePath) -> String {
         format!("castrum-{}-{}-{}", self.cluster, path.site, path.name)
     }
 
-    pub(crate) fn learn(&self, path: &ResourcePath, part: &'static str, id: &str) {
-        lock(&self.known).insert((path.clone(), part), id.to_owned());
+    pub(crate) fn cache_id(&self, path: &ResourcePath, part: &'static str, id: &str) {
+        lock(&self.id_cache).insert((path.clone(), part), id.to_owned());
     }
 
-    pub(crate) fn known(&self, path: &ResourcePath, part: &'static str) -> Option<String> {
-        lock(&self.known).get(&(path.clone(), part)).cloned()
+    pub(crate) fn cached_id(&self, path: &ResourcePath, part: &'static str) -> Option<String> {
+        lock(&self.id_cache).get(&(path.clone(), part)).cloned()
     }
 
-    /// What is known of a resource is not so any more, or may not be.
+    /// Drops a resource's cached ids.
     pub(crate) fn forget(&self, path: &ResourcePath) {
-        lock(&self.known).retain(|(known, _), _| known != path);
+        lock(&self.id_cache).retain(|(known, _), _| known != path);
     }
 
-    /// Notes that something was made just now.
-    pub(crate) fn made(&self, path: &ResourcePath, part: &'static str, id: &str) {
-        lock(&self.fresh).insert((path.clone(), part), Instant::now());
-        self.learn(path, part, id);
+    /// Records that a part was just created.
+    pub(crate) fn record_created(&self, path: &ResourcePath, part: &'static str, id: &str) {
+        lock(&self.recently_created).insert((path.clone(), part), Instant::now());
+        self.cache_id(path, part, id);
     }
 
-    /// Notes that a resource was removed.
-    pub(crate) fn removed(&self, path: &ResourcePath) {
-        lock(&self.fresh).retain(|(fresh, _), _| fresh != path);
+    /// Records that a resource was deleted.
+    pub(crate) fn record_removed(&self, path: &ResourcePath) {
+        lock(&self.recently_created).retain(|(fresh, _), _| fresh != path);
         self.forget(path);
     }
 
-    /// Notes that a thing is gone for ever: its id will not come again.
-    pub(crate) fn bury(&self, id: &str) {
-        lock(&self.buried).insert(id.to_owned());
+    /// Records that an object was deleted, so that stale listings of it are ignored. AWS never reuses ids.
+    pub(crate) fn mark_deleted(&self, id: &str) {
+        lock(&self.deleted_ids).insert(id.to_owned());
     }
 
-    /// Whether this process removed it.
-    pub(crate) fn is_buried(&self, id: &str) -> bool {
-        lock(&self.buried).contains(id)
+    /// Whether this process deleted the object.
+    pub(crate) fn is_deleted(&self, id: &str) -> bool {
+        lock(&self.deleted_ids).contains(id)
     }
 
-    /// How long a listing may show the time before.
-    pub(crate) fn stale(&self) -> Duration {
+    /// How long listings may be out of date.
+    pub(crate) fn consistency_window(&self) -> Duration {
         Duration::from_millis(self.settings.stale_ms)
     }
 
-    /// Refuses to make again what was made just now and is not listed yet.
-    pub(crate) fn not_just_made(&self, path: &ResourcePath, part: &'static str) -> Result<(), Failure> {
-        let made = lock(&self.fresh).get(&(path.clone(), part)).copied();
-        match made {
-            Some(made) if made.elapsed() < self.stale() => Err(not_ready(format!(
-                "the {part} of `{path}` was made just now, and is not in the listing yet"
+    /// Fails with `NotReady` if the part was just created, so that a stale listing does not cause a
+    /// duplicate.
+    pub(crate) fn require_not_recently_created(
+        &self,
+        path: &ResourcePath,
+        part: &'static str,
+    ) -> Result<(), Failure> {
+        let created_at = lock(&self.recently_created).get(&(path.clone(), part)).copied();
+        match created_at {
+            Some(created_at) if created_at.elapsed() < self.consistency_window() => Err(not_ready(format!(
+                "the {part} of `{path}` was just created and is not yet listed by AWS"
             ))),
             _ => Ok(()),
         }
     }
 
-    /// Whether a token is known to be taken for so long that what took it would be listed if it were alive.
-    pub(crate) fn taken_long_ago(&self, token: &str) -> bool {
-        let since = *lock(&self.taken).entry(token.to_owned()).or_insert_with(Instant::now);
-        since.elapsed() >= self.stale() * 6
+    /// Whether the token's object has been unlisted for so long that it must have been deleted.
+    pub(crate) fn is_token_spent(&self, token: &str) -> bool {
+        let since = *lock(&self.unlisted_tokens).entry(token.to_owned()).or_insert_with(Instant::now);
+        since.elapsed() >= self.consistency_window() * 6
     }
 
-    /// Gives a thing the tags that it shall have, and replaces a pending ID tag with its ID. Whether it had others.
-    pub(crate) async fn retag(&self, id: &str, label: &Label, tags: &Tags) -> Result<bool, Failure> {
-        if label.carries(tags) && !label.is_pending() {
+    /// Updates an object's tags, and replaces a pending ID tag with its ID. Returns whether anything changed.
+    pub(crate) async fn retag(&self, id: &str, label: &OwnerTags, tags: &Tags) -> Result<bool, Failure> {
+        if label.matches(tags) && !label.is_pending() {
             return Ok(false);
         }
         let tags = if label.is_pending() { labels::with_id(tags.clone(), id) } else { tags.clone() };
         let call = self.ec2.create_tags().resources(id).set_tags(Some(ec2_tags(&tags)));
-        call.send().await.map_err(fault("CreateTags"))?;
+        call.send().await.map_err(api_error("CreateTags"))?;
         Ok(true)
     }
 }
 
 /// The root disk of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Root {
-    /// Its name.
+pub(crate) struct RootVolume {
+    /// The device name.
     pub(crate) device: String,
-    /// How large it is at the least, in GiB.
+    /// The minimum size in GiB.
     pub(crate) gib: i32,
 }

@@ -1,67 +1,67 @@
 //! Derives the status of a resource from the AWS objects that carry its tags, and chooses which duplicate to keep.
 
 use castrum_model::names::{Digest, ResourcePath};
-use castrum_provider::{Change, Failure, ResourceSeen};
+use castrum_provider::{Change, Failure, ObservedResource};
 
-use crate::failure::not_ours;
-use crate::list::Part;
-use crate::site::Place;
+use crate::failure::not_owned;
+use crate::list::OwnedObject;
+use crate::site::AwsProvider;
 
-/// What was done, in the words of the contract.
-pub(crate) fn change_of(created: bool, touched: bool) -> Change {
-    match (created, touched) {
+/// The `Change` to report for an `ensure` call.
+pub(crate) fn change_of(created: bool, changed: bool) -> Change {
+    match (created, changed) {
         (true, _) => Change::Created,
         (false, true) => Change::Changed,
         (false, false) => Change::Unchanged,
     }
 }
 
-/// Of several under one label the one that stays: one that is used, then one whose creation was completed, then the first
-/// by its id. The others come after it.
-pub(crate) fn settle<T>(
-    mut parts: Vec<Part<T>>,
+/// Splits objects with the same tags into the one to keep and its duplicates. Prefers an object that is in
+/// use, then a completely created one, then the lowest id.
+pub(crate) fn split_duplicates<T>(
+    mut parts: Vec<OwnedObject<T>>,
     used: impl Fn(&T) -> bool,
-) -> (Option<Part<T>>, Vec<Part<T>>) {
-    parts.sort_by_cached_key(|part| (!used(&part.it), part.label.is_pending(), part.id.clone()));
+) -> (Option<OwnedObject<T>>, Vec<OwnedObject<T>>) {
+    parts.sort_by_cached_key(|part| (!used(&part.inner), part.label.is_pending(), part.id.clone()));
     let mut parts = parts.into_iter();
     (parts.next(), parts.collect())
 }
 
-/// A resource as it was found, while its state is judged.
+/// Collects the reasons why a resource is not ready.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct StatusBuilder {
     path: ResourcePath,
     id: String,
     spec: Option<Digest>,
-    lacks: Vec<String>,
+    problems: Vec<String>,
 }
 
-impl Found {
-    /// What a part that was found tells; the main part comes first.
-    pub(crate) fn new<T>(place: &Place, part: &Part<T>) -> Self {
-        let lacks = part.label.drift(&place.cluster).map(str::to_owned).into_iter().collect();
-        Self { path: part.label.path.clone(), id: part.id.clone(), spec: part.label.spec.clone(), lacks }
+impl StatusBuilder {
+    /// Starts the status from the resource's main object.
+    pub(crate) fn new<T>(aws: &AwsProvider, part: &OwnedObject<T>) -> Self {
+        let problems = part.label.drift(&aws.cluster).map(str::to_owned).into_iter().collect();
+        Self { path: part.label.path.clone(), id: part.id.clone(), spec: part.label.spec.clone(), problems }
     }
 
-    /// The main part is gone, and this is left.
-    pub(crate) fn remnant(path: &ResourcePath, id: &str, what: &str) -> Self {
+    /// The status of a resource whose main object is gone, leaving only the object `id`.
+    pub(crate) fn remnant(path: &ResourcePath, id: &str, kind: &str) -> Self {
         Self {
             path: path.clone(),
             id: id.to_owned(),
             spec: None,
-            lacks: vec![format!("only its {what} is left")],
+            problems: vec![format!("only its {kind} is left")],
         }
     }
 
-    /// Notes what is wrong or awaited.
-    pub(crate) fn lacks(&mut self, what: impl Into<String>) {
-        self.lacks.push(what.into());
+    /// Records a reason why the resource is not ready.
+    pub(crate) fn add_problem(&mut self, problem: impl Into<String>) {
+        self.problems.push(problem.into());
     }
 
     /// Notes duplicates that Castrum created, so that the plan shows their deletion.
-    pub(crate) fn duplicates<T>(&mut self, parts: &[Part<T>]) {
-        for Part { id, .. } in parts {
-            self.lacks(format!(
+    pub(crate) fn duplicates<T>(&mut self, parts: &[OwnedObject<T>]) {
+        for OwnedObject { id, .. } in parts {
+            self.add_problem(format!(
                 "an interrupted or concurrent run created the duplicate {id}, which will be deleted"
             ));
         }
@@ -69,33 +69,33 @@ impl Found {
 
     /// Notes a part that the resource no longer needs, so that the plan shows its deletion.
     pub(crate) fn surplus(&mut self, kind: &str, id: &str) {
-        self.lacks(format!("its {kind} {id} is not needed and will be deleted"));
+        self.add_problem(format!("its {kind} {id} is not needed and will be deleted"));
     }
 
     /// Notes a duplicate of a resource that holds data. It is only deleted if its creation was never completed.
-    pub(crate) fn stateful_duplicate<T>(&mut self, other: &Part<T>) {
+    pub(crate) fn stateful_duplicate<T>(&mut self, other: &OwnedObject<T>) {
         if other.label.is_pending() {
             self.duplicates(std::slice::from_ref(other));
         } else {
-            self.lacks(format!("it has the duplicate {}, which may hold data", other.id));
+            self.add_problem(format!("it has the duplicate {}, which may hold data", other.id));
         }
     }
 
-    /// Notes it unless `held`.
-    pub(crate) fn must(&mut self, held: bool, what: &str) {
-        if !held {
-            self.lacks(what);
+    /// Records `problem` unless `condition` holds.
+    pub(crate) fn require(&mut self, condition: bool, problem: &str) {
+        if !condition {
+            self.add_problem(problem);
         }
     }
 
-    /// The same without what somebody else changed, where the tags were just written.
-    pub(crate) fn seen(self) -> ResourceSeen {
-        let note = (!self.lacks.is_empty()).then(|| self.lacks.join("; "));
-        ResourceSeen {
+    /// Builds the status. The resource is ready if no problem was recorded.
+    pub(crate) fn build(self) -> ObservedResource {
+        let note = (!self.problems.is_empty()).then(|| self.problems.join("; "));
+        ObservedResource {
             path: self.path,
             id: self.id,
             spec: self.spec,
-            ready: self.lacks.is_empty(),
+            ready: self.problems.is_empty(),
             note,
             machine: None,
         }
@@ -103,12 +103,12 @@ impl Found {
 }
 
 /// Fails unless `duplicate` was left by an incomplete creation, and so has never held data.
-pub(crate) fn require_disposable<T>(duplicate: &Part<T>) -> Result<(), Failure> {
+pub(crate) fn require_disposable<T>(duplicate: &OwnedObject<T>) -> Result<(), Failure> {
     if duplicate.label.is_pending() {
         return Ok(());
     }
     let text = format!("`{}` has the duplicate {}, which may hold data", duplicate.label.path, duplicate.id);
-    Err(not_ours(text).with_hint("delete the one that you do not need, or remove its `castrum-id` tag"))
+    Err(not_owned(text).with_hint("delete the one that you do not need, or remove its `castrum-id` tag"))
 }
 
 #[cfg(test)]
@@ -116,25 +116,29 @@ mod tests {
     use castrum_model::names::ClusterId;
 
     use super::*;
-    use crate::labels::{self, Label};
+    use crate::labels::{self, OwnerTags};
 
-    fn part(id: &str, it: bool) -> Part<bool> {
+    fn part(id: &str, it: bool) -> OwnedObject<bool> {
         let path: ResourcePath = "here/network/nodes".parse().expect("a path");
         let cluster = ClusterId::from_bytes([7; 6]);
         let tags = labels::tags(&cluster, &path, &Digest::of(b"spec"), "vpc");
-        let label = Label::read(&cluster, tags.iter().map(|(key, value)| (*key, value.as_str())));
-        Part { label: label.expect("ours"), id: id.to_owned(), it }
+        let label = OwnerTags::read(&cluster, tags.iter().map(|(key, value)| (*key, value.as_str())));
+        OwnedObject { label: label.expect("ours"), id: id.to_owned(), inner: it }
     }
 
-    fn kept(parts: &[(&str, bool)]) -> Vec<String> {
-        let (kept, rest) = settle(parts.iter().map(|(id, used)| part(id, *used)).collect(), |used| *used);
-        kept.into_iter().chain(rest).map(|part| part.id).collect()
+    fn keep_order(parts: &[(&str, bool)]) -> Vec<String> {
+        let (primary, duplicates) =
+            split_duplicates(parts.iter().map(|(id, used)| part(id, *used)).collect(), |used| *used);
+        primary.into_iter().chain(duplicates).map(|part| part.id).collect()
     }
 
     #[test]
-    fn of_several_the_used_one_stays_and_then_the_first() {
-        assert_eq!(kept(&[("vpc-2", false), ("vpc-1", false)]), ["vpc-1", "vpc-2"]);
-        assert_eq!(kept(&[("vpc-1", false), ("vpc-2", true), ("vpc-0", false)]), ["vpc-2", "vpc-0", "vpc-1"]);
-        assert!(kept(&[]).is_empty());
+    fn duplicate_in_use_is_kept_before_the_lowest_id() {
+        assert_eq!(keep_order(&[("vpc-2", false), ("vpc-1", false)]), ["vpc-1", "vpc-2"]);
+        assert_eq!(
+            keep_order(&[("vpc-1", false), ("vpc-2", true), ("vpc-0", false)]),
+            ["vpc-2", "vpc-0", "vpc-1"]
+        );
+        assert!(keep_order(&[]).is_empty());
     }
 }

@@ -3,30 +3,31 @@
 use std::time::Duration;
 
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Failure, ResourceSeen};
+use castrum_provider::{Failure, ObservedResource};
 use tokio::time::sleep;
 
 use crate::failure::not_ready;
-use crate::site::Place;
+use crate::site::AwsProvider;
 
-/// Pauses between looks at something that is awaited: growing, up to some seconds.
-pub(crate) struct Pauses {
+/// Exponential backoff between polls, capped at a few seconds.
+pub(crate) struct Backoff {
     next: Duration,
     spent: Duration,
 }
 
-/// The longest that one call waits for one thing, beside the caller's deadline: balancers take some minutes.
-const PATIENCE: Duration = Duration::from_mins(10);
+/// The maximum total wait for one operation, in addition to the caller's deadline. Load balancers take
+/// several minutes.
+const MAX_WAIT: Duration = Duration::from_mins(10);
 
-impl Pauses {
-    /// The first pause is short.
+impl Backoff {
+    /// Starts with a short delay.
     pub(crate) fn new() -> Self {
         Self { next: Duration::from_millis(100), spent: Duration::ZERO }
     }
 
-    /// Waits, longer each time, until patience ends: then it says what is awaited.
-    pub(crate) async fn pause(&mut self, awaited: impl FnOnce() -> String) -> Result<(), Failure> {
-        if self.spent >= PATIENCE {
+    /// Sleeps for the next delay. After `MAX_WAIT`, fails with `NotReady` and the message from `awaited`.
+    pub(crate) async fn wait(&mut self, awaited: impl FnOnce() -> String) -> Result<(), Failure> {
+        if self.spent >= MAX_WAIT {
             return Err(not_ready(awaited()));
         }
         sleep(self.next).await;
@@ -35,15 +36,16 @@ impl Pauses {
         Ok(())
     }
 
-    /// Waits for a listing to show what was made, for as long as one may be stale. Whether it may show it yet.
-    pub(crate) async fn listing(&mut self, place: &Place) -> bool {
-        let may = self.spent < place.stale();
-        if may {
+    /// Sleeps before the caller lists again for a new object. Returns `false` without sleeping once the
+    /// consistency window has passed.
+    pub(crate) async fn wait_for_listing(&mut self, aws: &AwsProvider) -> bool {
+        let within_window = self.spent < aws.consistency_window();
+        if within_window {
             sleep(self.next).await;
             self.spent += self.next;
             self.next = (self.next * 3 / 2).min(Duration::from_secs(2));
         }
-        may
+        within_window
     }
 }
 
@@ -51,17 +53,17 @@ impl Pauses {
 pub(crate) async fn until_ready<F>(
     path: &ResourcePath,
     observe: impl Fn() -> F,
-) -> Result<ResourceSeen, Failure>
+) -> Result<ObservedResource, Failure>
 where
-    F: Future<Output = Result<Option<ResourceSeen>, Failure>>,
+    F: Future<Output = Result<Option<ObservedResource>, Failure>>,
 {
-    let mut pauses = Pauses::new();
+    let mut backoff = Backoff::new();
     loop {
         let note = match observe().await? {
-            Some(seen) if seen.ready => return Ok(seen),
-            seen => seen.and_then(|seen| seen.note),
+            Some(observed) if observed.ready => return Ok(observed),
+            observed => observed.and_then(|observed| observed.note),
         };
-        let note = note.as_deref().unwrap_or("it is not in the listing yet");
-        pauses.pause(|| format!("`{path}` is not ready: {note}")).await?;
+        let note = note.as_deref().unwrap_or("it is not yet listed by AWS");
+        backoff.wait(|| format!("`{path}` is not ready: {note}")).await?;
     }
 }

@@ -1,10 +1,7 @@
 //! The client side of the provider protocol: a [`Provider`] that forwards calls to a child process.
 //!
-//! ```text
-//!   start ──▶ greeted ──▶ calls ──▶ the process ends ──▶ what was asked fails as transient
-//!                ▲                                                  │
-//!                └────────── the next call starts it again, once ◀──┘
-//! ```
+//! If the process exits, pending calls fail as transient. The next call restarts the process, at most once
+//! per call.
 
 pub(crate) mod connection;
 pub(crate) mod executable;
@@ -21,78 +18,90 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::client::connection::{Connection, Line, Told, greet};
+use crate::client::connection::{Connection, LogContext, ProcessPipes, handshake};
 use crate::client::redact::Redactor;
-use crate::protocol::{Hello, Verb, WireObservation, WireWanted, describe_json_error};
+use crate::protocol::{Hello, Method, WireEnsureRequest, WireObservation, describe_json_error};
 use crate::{
-    Abilities, Blind, Ensured, Failure, FailureClass, Images, MachineSpec, Observation, Power, PowerState,
-    Provider, Removed, Wanted, now,
+    Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, ImageLookup, MachineSpec,
+    Observation, PowerControl, PowerState, Provider, RemoveOutcome, UnobservedSite, now,
 };
 
-/// How a process that serves a provider is begun.
+/// Starts a process that serves a provider.
 #[async_trait]
-pub trait Launch: Send + Sync {
+pub trait Launcher: Send + Sync {
     /// The provider's name.
     fn name(&self) -> &str;
-    /// Begins it anew.
-    async fn launch(&self, told: &Told) -> Result<Line, Failure>;
+    /// Starts a new provider process and returns its pipes.
+    async fn launch(&self, context: &LogContext) -> Result<ProcessPipes, Failure>;
 }
 
-/// How long a provider may take.
+/// Timeouts for calls to a provider process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Deadlines {
-    /// To answer the greeting.
-    pub greeting: Duration,
-    /// To look, to switch, to check beforehand.
-    pub look: Duration,
-    /// To make or remove something.
-    pub make: Duration,
+pub struct CallTimeouts {
+    /// Timeout for the handshake.
+    pub handshake: Duration,
+    /// Timeout for observing, power control, image lookup and preflight.
+    pub query: Duration,
+    /// Timeout for creating, updating or removing a resource.
+    pub mutation: Duration,
 }
 
-impl Default for Deadlines {
+impl Default for CallTimeouts {
     fn default() -> Self {
         Self {
-            greeting: Duration::from_secs(20),
-            look: Duration::from_mins(2),
-            make: Duration::from_mins(30),
+            handshake: Duration::from_secs(20),
+            query: Duration::from_mins(2),
+            mutation: Duration::from_mins(30),
         }
     }
 }
 
-/// How long a process that was asked to end may take.
-const LEAVING: Duration = Duration::from_secs(2);
+/// How long a process may take to exit after a shutdown request.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A provider in a process of its own. It is killed when this value is dropped.
+/// A provider that runs in a child process. Dropping this value kills the process.
 pub struct ProcessProvider {
-    launch: Box<dyn Launch>,
+    launcher: Box<dyn Launcher>,
     hello: Hello,
-    deadlines: Deadlines,
-    told: Told,
-    abilities: Abilities,
+    timeouts: CallTimeouts,
+    context: LogContext,
+    capabilities: Capabilities,
     version: String,
-    life: Mutex<Life>,
+    process: Mutex<ProcessState>,
 }
 
-struct Life {
+struct ProcessState {
     connection: Option<Arc<Connection>>,
-    /// The last start that failed; whoever asked before it did shares the answer.
-    failed: Option<(Instant, Failure)>,
+    /// The last failed start. Callers that were already waiting share this error instead of starting the
+    /// process again.
+    last_start_failure: Option<(Instant, Failure)>,
 }
 
 impl ProcessProvider {
-    /// Starts the provider for one site of one cluster, and learns what it can do.
+    /// Starts the provider for one site of one cluster and reads its capabilities.
     pub async fn start(
-        launch: impl Launch + 'static,
+        launcher: impl Launcher + 'static,
         hello: Hello,
-        deadlines: Deadlines,
+        timeouts: CallTimeouts,
     ) -> Result<Self, Failure> {
-        let told = Told { name: launch.name().into(), redactor: Arc::new(Redactor::default()) };
-        let begun = launch.launch(&told).await?;
-        let greeted = greet(begun, &hello, told.clone(), deadlines.greeting).await?;
-        let abilities = greeted.welcome.abilities.read(&told.name);
-        let life = Mutex::new(Life { connection: Some(Arc::new(greeted.connection)), failed: None });
-        let launch: Box<dyn Launch> = Box::new(launch);
-        Ok(Self { launch, hello, deadlines, told, abilities, version: greeted.welcome.version, life })
+        let context = LogContext { name: launcher.name().into(), redactor: Arc::new(Redactor::default()) };
+        let pipes = launcher.launch(&context).await?;
+        let handshaken = handshake(pipes, &hello, context.clone(), timeouts.handshake).await?;
+        let capabilities = handshaken.hello_response.capabilities.to_capabilities(&context.name);
+        let process = Mutex::new(ProcessState {
+            connection: Some(Arc::new(handshaken.connection)),
+            last_start_failure: None,
+        });
+        let launcher: Box<dyn Launcher> = Box::new(launcher);
+        Ok(Self {
+            launcher,
+            hello,
+            timeouts,
+            context,
+            capabilities,
+            version: handshaken.hello_response.version,
+            process,
+        })
     }
 
     /// The provider's own version.
@@ -100,169 +109,192 @@ impl ProcessProvider {
         &self.version
     }
 
-    /// Whether the process has said boot data: in a failure, a note, or its log. It was hidden.
-    pub fn told_boot_data(&self) -> bool {
-        self.told.redactor.told()
+    /// Whether the process has echoed user data in a failure, a note or its log. The echoed text was
+    /// redacted.
+    pub fn leaked_user_data(&self) -> bool {
+        self.context.redactor.leaked()
     }
 
-    /// Kills the process at once, whatever it does; the next call starts another.
+    /// Kills the process immediately. The next call starts a new one.
     pub async fn kill_process(&self) {
-        let connection = self.life.lock().await.connection.clone();
+        let connection = self.process.lock().await.connection.clone();
         if let Some(connection) = connection {
             connection.kill();
-            connection.over(LEAVING).await;
+            connection.wait_closed(SHUTDOWN_TIMEOUT).await;
         }
     }
 
-    /// Asks the process to end, and kills it when it does not. The next call would start another.
+    /// Asks the process to exit and kills it after a timeout. The next call starts a new one.
     pub async fn shutdown(&self) {
-        let connection = self.life.lock().await.connection.take();
+        let connection = self.process.lock().await.connection.take();
         if let Some(connection) = connection {
-            connection.shutdown(LEAVING).await;
+            connection.shutdown(SHUTDOWN_TIMEOUT).await;
         }
     }
 
-    /// The conversation, begun anew if the process has ended.
+    /// Returns the connection, restarting the process if it has exited.
     async fn connection(&self) -> Result<Arc<Connection>, Failure> {
-        let asked = Instant::now();
-        let mut life = self.life.lock().await;
-        if let Some(connection) = life.connection.as_ref().filter(|connection| connection.ended().is_none()) {
+        let requested_at = Instant::now();
+        let mut process = self.process.lock().await;
+        if let Some(connection) =
+            process.connection.as_ref().filter(|connection| connection.close_reason().is_none())
+        {
             return Ok(Arc::clone(connection));
         }
-        if let Some((at, failure)) = life.failed.as_ref().filter(|(at, _)| *at >= asked) {
-            tracing::debug!(provider = &*self.told.name, ?at, "shares a start that failed");
+        if let Some((at, failure)) = process.last_start_failure.as_ref().filter(|(at, _)| *at >= requested_at)
+        {
+            tracing::debug!(
+                provider = &*self.context.name,
+                ?at,
+                "reusing the error of a concurrent failed start"
+            );
             return Err(failure.clone());
         }
         match self.restart().await {
             Ok(connection) => {
                 let connection = Arc::new(connection);
-                life.connection = Some(Arc::clone(&connection));
+                process.connection = Some(Arc::clone(&connection));
                 Ok(connection)
             }
             Err(failure) => {
-                life.failed = Some((Instant::now(), failure.clone()));
+                process.last_start_failure = Some((Instant::now(), failure.clone()));
                 Err(failure)
             }
         }
     }
 
     async fn restart(&self) -> Result<Connection, Failure> {
-        let line = self.launch.launch(&self.told).await?;
-        let greeted = greet(line, &self.hello, self.told.clone(), self.deadlines.greeting).await?;
-        if greeted.welcome.abilities.read(&self.told.name) == self.abilities {
-            return Ok(greeted.connection);
+        let pipes = self.launcher.launch(&self.context).await?;
+        let handshaken = handshake(pipes, &self.hello, self.context.clone(), self.timeouts.handshake).await?;
+        if handshaken.hello_response.capabilities.to_capabilities(&self.context.name) == self.capabilities {
+            return Ok(handshaken.connection);
         }
-        // What was planned was planned for the other one.
-        Err(self.told.failure(FailureClass::Invalid, "came back with other abilities than it had"))
+        // The current plan was computed for the previous capabilities.
+        Err(self.context.failure(FailureClass::Invalid, "reported different capabilities after a restart"))
     }
 
-    async fn call<T: DeserializeOwned>(&self, verb: Verb, deadline: Duration) -> Result<T, Failure> {
+    async fn call<T: DeserializeOwned>(&self, method: Method, deadline: Duration) -> Result<T, Failure> {
         let connection = self.connection().await?;
-        let answer = connection.call(&verb, deadline).await?;
-        serde_json::from_value(answer).map_err(|error| {
+        let response = connection.call(&method, deadline).await?;
+        serde_json::from_value(response).map_err(|error| {
             let text = format!(
-                "answered `{}` with what cannot be read ({})",
-                verb.name(),
+                "returned an invalid response to `{}` ({})",
+                method.name(),
                 describe_json_error(&error)
             );
-            self.told.failure(FailureClass::Invalid, &text)
+            self.context.failure(FailureClass::Invalid, &text)
         })
     }
 
-    fn wrong(&self, what: &str) -> Failure {
-        self.told.failure(FailureClass::Invalid, what)
+    fn invalid_response(&self, message: &str) -> Failure {
+        self.context.failure(FailureClass::Invalid, message)
     }
 
-    async fn look(&self) -> Result<WireObservation, Failure> {
-        let mut look: WireObservation = self.call(Verb::Observe, self.deadlines.look).await?;
-        for (path, seen) in &mut look.seen {
-            if *path != seen.path || path.site != self.hello.site {
-                return Err(self.wrong(&format!("lists `{}` under `{path}`", seen.path)));
+    async fn try_observe(&self) -> Result<WireObservation, Failure> {
+        let mut observation: WireObservation = self.call(Method::Observe, self.timeouts.query).await?;
+        for (path, resource) in &mut observation.resources {
+            if *path != resource.path || path.site != self.hello.site {
+                return Err(self.invalid_response(&format!(
+                    "listed resource `{}` under the key `{path}`",
+                    resource.path
+                )));
             }
-            seen.note = seen.note.take().map(|note| self.told.redactor.clean(&note));
+            resource.note = resource.note.take().map(|note| self.context.redactor.redact(&note));
         }
-        for blind in &mut look.blind {
-            blind.site = self.hello.site.clone();
-            blind.reason = self.told.redactor.clean(&blind.reason);
+        for unobserved in &mut observation.unobserved {
+            unobserved.site = self.hello.site.clone();
+            unobserved.reason = self.context.redactor.redact(&unobserved.reason);
         }
-        Ok(look)
+        Ok(observation)
     }
 }
 
 #[async_trait]
 impl Provider for ProcessProvider {
-    fn abilities(&self) -> Abilities {
-        self.abilities.clone()
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities.clone()
     }
 
     async fn observe(&self) -> Observation {
         let taken_at = now();
-        match self.look().await {
-            Ok(look) => Observation { seen: look.seen, blind: look.blind, identity: look.identity, taken_at },
+        match self.try_observe().await {
+            Ok(observation) => Observation {
+                resources: observation.resources,
+                unobserved: observation.unobserved,
+                identity: observation.identity,
+                taken_at,
+            },
             Err(failure) => {
-                let blind =
-                    Blind { site: self.hello.site.clone(), kind: None, reason: failure.message.clone() };
-                Observation { blind: vec![blind], taken_at, ..Observation::default() }
+                let unobserved = UnobservedSite {
+                    site: self.hello.site.clone(),
+                    kind: None,
+                    reason: failure.message.clone(),
+                };
+                Observation { unobserved: vec![unobserved], taken_at, ..Observation::default() }
             }
         }
     }
 
-    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
-        if let Some(boot_data) = &wanted.boot_data {
-            self.told.redactor.learn(boot_data);
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+        if let Some(user_data) = &request.user_data {
+            self.context.redactor.register(user_data);
         }
-        let wire = Box::new(WireWanted::of(wanted, &self.hello.cluster));
-        let mut ensured: Ensured = self.call(Verb::Ensure { wanted: wire }, self.deadlines.make).await?;
-        if ensured.seen.path != wanted.path {
-            return Err(self.wrong(&format!("made `{}` for `{}`", ensured.seen.path, wanted.path)));
+        let wire = Box::new(WireEnsureRequest::new(request, &self.hello.cluster));
+        let mut ensured: EnsureResponse =
+            self.call(Method::Ensure { request: wire }, self.timeouts.mutation).await?;
+        if ensured.resource.path != request.path {
+            return Err(self.invalid_response(&format!(
+                "returned resource `{}` when asked to ensure `{}`",
+                ensured.resource.path, request.path
+            )));
         }
-        ensured.seen.note = ensured.seen.note.take().map(|note| self.told.redactor.clean(&note));
+        ensured.resource.note = ensured.resource.note.take().map(|note| self.context.redactor.redact(&note));
         Ok(ensured)
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
-        self.call(Verb::Remove { path: path.clone() }, self.deadlines.make).await
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+        self.call(Method::Remove { path: path.clone() }, self.timeouts.mutation).await
     }
 
-    fn power(&self) -> Option<&dyn Power> {
-        self.abilities.power.then_some(self)
+    fn power(&self) -> Option<&dyn PowerControl> {
+        self.capabilities.power.then_some(self)
     }
 
-    fn images(&self) -> Option<&dyn Images> {
-        self.abilities.image_names.then_some(self)
+    fn images(&self) -> Option<&dyn ImageLookup> {
+        self.capabilities.image_names.then_some(self)
     }
 
     async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
         let found: Result<Vec<Failure>, Failure> =
-            self.call(Verb::Preflight { machines: machines.to_vec() }, self.deadlines.look).await;
+            self.call(Method::Preflight { machines: machines.to_vec() }, self.timeouts.query).await;
         match found {
-            Ok(found) => found.into_iter().map(|failure| self.told.cleaned(failure)).collect(),
+            Ok(found) => found.into_iter().map(|failure| self.context.redact_failure(failure)).collect(),
             Err(failure) => vec![failure],
         }
     }
 }
 
 #[async_trait]
-impl Images for ProcessProvider {
+impl ImageLookup for ProcessProvider {
     async fn find(&self, release: &str) -> Result<String, Failure> {
-        let verb = Verb::FindImage { release: release.to_owned() };
-        self.call(verb, self.deadlines.look).await
+        let method = Method::FindImage { release: release.to_owned() };
+        self.call(method, self.timeouts.query).await
     }
 }
 
 #[async_trait]
-impl Power for ProcessProvider {
+impl PowerControl for ProcessProvider {
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
-        let verb = Verb::PowerState { machine: machine.clone() };
-        self.call(verb, self.deadlines.look).await
+        let method = Method::PowerState { machine: machine.clone() };
+        self.call(method, self.timeouts.query).await
     }
 
-    async fn set(&self, machine: &ResourcePath, wanted: PowerState) -> Result<(), Failure> {
-        let verb = Verb::PowerSet { machine: machine.clone(), power: wanted };
-        self.call(verb, self.deadlines.look).await
+    async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
+        let method = Method::PowerSet { machine: machine.clone(), power: desired };
+        self.call(method, self.timeouts.query).await
     }
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
-        self.call(Verb::PowerKill { machine: machine.clone() }, self.deadlines.look).await
+        self.call(Method::PowerKill { machine: machine.clone() }, self.timeouts.query).await
     }
 }

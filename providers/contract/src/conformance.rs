@@ -1,8 +1,9 @@
-//! The MUSTs of the contract as checks that any provider can be held to, whatever language it is written in.
+//! A conformance suite that checks a provider, written in any language, against the requirements of the
+//! contract.
 //!
-//! The checks make and remove real things, of two clusters that exist for nothing else. What they made they remove again,
-//! also when a check fails. A provider in a process of its own is killed in the middle of its work; one that lives in
-//! this process is dropped there instead.
+//! The checks create and delete real resources in two throwaway clusters, and clean up even after a failure.
+//! To test interruption, the suite kills the provider's process mid-call, or drops the call if the provider
+//! runs in-process.
 
 mod check;
 mod fixtures;
@@ -24,108 +25,108 @@ pub use suite::Suite;
 
 use crate::{Failure, ProcessProvider, Provider};
 
-/// A provider that can be held to the contract: it is opened again and again, for the same place.
+/// Opens instances of the provider under test, all for the same site.
 #[async_trait]
-pub trait Candidate: Send + Sync {
-    /// The provider of the site for `cluster`; each one opened knows nothing of the others.
-    async fn open(&self, cluster: &ClusterId) -> Result<Opened, Failure>;
+pub trait ProviderFactory: Send + Sync {
+    /// Opens the site's provider for `cluster`. Instances must not share in-memory state.
+    async fn open(&self, cluster: &ClusterId) -> Result<ProviderInstance, Failure>;
 
-    /// The same where the place does not answer; `None` where that cannot be brought about.
-    async fn open_unreachable(&self, _cluster: &ClusterId) -> Option<Result<Opened, Failure>> {
+    /// Opens a provider whose backend is unreachable. Returns `None` if that cannot be simulated.
+    async fn open_unreachable(&self, _cluster: &ClusterId) -> Option<Result<ProviderInstance, Failure>> {
         None
     }
 }
 
-/// A provider that was opened.
+/// An instance of the provider under test.
 #[derive(Clone)]
-pub struct Opened {
+pub struct ProviderInstance {
     /// The provider.
     pub provider: Arc<dyn Provider>,
-    /// The same where it is a process of its own.
+    /// The same provider, if it runs in a child process.
     pub process: Option<Arc<ProcessProvider>>,
 }
 
-impl Opened {
-    /// A provider that lives in this process.
-    pub fn here(provider: impl Provider + 'static) -> Self {
+impl ProviderInstance {
+    /// Wraps a provider that runs in this process.
+    pub fn in_process(provider: impl Provider + 'static) -> Self {
         Self { provider: Arc::new(provider), process: None }
     }
 
-    /// A provider in a process of its own.
+    /// Wraps a provider that runs in a child process.
     pub fn process(provider: ProcessProvider) -> Self {
         let process = Arc::new(provider);
         Self { provider: Arc::clone(&process) as Arc<dyn Provider>, process: Some(process) }
     }
 }
 
-/// What the checks may use.
+/// The site, clusters and nodes that the checks may use.
 #[derive(Debug, Clone)]
-pub struct Ground {
+pub struct SuiteConfig {
     /// The site.
     pub site: SiteName,
-    /// Two clusters that exist for nothing else.
+    /// Two throwaway clusters.
     pub clusters: [ClusterId; 2],
-    /// Two nodes or more, each with its machine where the place makes none.
+    /// At least two nodes, each with an existing host if the provider does not create machines.
     pub nodes: Vec<(NodeName, Option<ExistingMachine>)>,
-    /// The zones of the place, where it has any; the first one is used.
+    /// The site's zones, if any. The checks use the first.
     pub zones: Vec<String>,
-    /// The place's own image that machines start from, where it has images of its own.
+    /// The id of the machine image, if the provider boots machines from its own images.
     pub image: Option<String>,
-    /// How long one check may take, and how long a call that asks to come again is repeated.
-    pub patience: Duration,
+    /// The timeout for one check. Retryable calls are repeated for a quarter of this time.
+    pub timeout: Duration,
 }
 
-/// What came of one check.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Outcome {
+pub struct CheckReport {
     /// The check.
     pub check: Check,
-    /// What came of it.
+    /// Whether the check passed.
     #[serde(flatten)]
     pub verdict: Verdict,
-    /// How long it took.
-    pub took_ms: u64,
+    /// The duration of the check, in milliseconds.
+    pub duration_ms: u64,
 }
 
-/// What came of a check.
+/// Whether a check passed, failed or was skipped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "verdict", content = "reason", rename_all = "kebab-case")]
 pub enum Verdict {
-    /// The provider does as it must.
+    /// The provider meets the requirement.
     Ok,
-    /// It does not.
+    /// The provider violates the requirement, for the given reason.
     Failed(String),
-    /// It cannot be told here.
+    /// The check does not apply to this provider or site, for the given reason.
     Skipped(String),
 }
 
-/// Why a check has no good end.
-enum Miss {
+/// Why a check did not pass.
+enum CheckError {
     Failed(String),
     Skipped(String),
 }
 
-type Checked = Result<(), Miss>;
+type CheckOutcome = Result<(), CheckError>;
 
-impl From<Checked> for Verdict {
-    fn from(checked: Checked) -> Self {
-        match checked {
+impl From<CheckOutcome> for Verdict {
+    fn from(outcome: CheckOutcome) -> Self {
+        match outcome {
             Ok(()) => Self::Ok,
-            Err(Miss::Failed(reason)) => Self::Failed(reason),
-            Err(Miss::Skipped(reason)) => Self::Skipped(reason),
+            Err(CheckError::Failed(reason)) => Self::Failed(reason),
+            Err(CheckError::Skipped(reason)) => Self::Skipped(reason),
         }
     }
 }
 
-fn failed(reason: impl Into<String>) -> Miss {
-    Miss::Failed(reason.into())
+fn failed(reason: impl Into<String>) -> CheckError {
+    CheckError::Failed(reason.into())
 }
 
-fn skipped(reason: impl Into<String>) -> Miss {
-    Miss::Skipped(reason.into())
+fn skipped(reason: impl Into<String>) -> CheckError {
+    CheckError::Skipped(reason.into())
 }
 
-/// Fails the check with `reason` unless `held`.
-fn must(held: bool, reason: impl FnOnce() -> String) -> Checked {
-    if held { Ok(()) } else { Err(failed(reason())) }
+/// Fails the check with `reason` unless `condition` holds.
+fn require(condition: bool, reason: impl FnOnce() -> String) -> CheckOutcome {
+    if condition { Ok(()) } else { Err(failed(reason())) }
 }

@@ -1,63 +1,63 @@
-//! What can go wrong at a provider, in the few classes that decide what is done about it.
+//! Provider errors, classified by what the caller should do about them.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a failure means for whoever asked.
+/// The category of a failure, which decides whether the caller retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailureClass {
-    /// The place asks for fewer calls; `retry_after_ms` may say when.
+    /// The backend is rate limiting calls. `retry_after_ms` may give the delay.
     Throttled,
-    /// Passing trouble: a network fault, a server's own error. The call may or may not have had its effect.
+    /// A temporary network or server error. The call may or may not have taken effect.
     Transient,
-    /// Something else must happen first (still in use, not yet ready).
+    /// The call must wait for another resource, which is still in use or not ready yet.
     NotReady,
-    /// A quota or the capacity of the place is used up.
+    /// A quota or the backend's capacity is exhausted.
     Exhausted,
-    /// Credentials are missing, wrong, or not allowed to do this.
+    /// Credentials are missing or invalid, or do not permit the call.
     Denied,
-    /// The request itself is wrong; sending it again is no use.
+    /// The request is invalid, so retrying cannot help.
     Invalid,
-    /// What was asked for belongs to somebody else, or its owner cannot be told.
-    NotOurs,
-    /// This place cannot do it at all.
+    /// The resource belongs to another owner, or its owner cannot be determined.
+    NotOwned,
+    /// The provider does not support the operation.
     Unsupported,
 }
 
 impl FailureClass {
-    /// Whether the same call may succeed later without anybody's help.
+    /// Whether the same call may succeed later without operator action.
     pub fn is_retryable(self) -> bool {
         matches!(self, Self::Throttled | Self::Transient | Self::NotReady)
     }
 }
 
-/// One failed call, with what a person needs to act on it. It carries no secret.
+/// The error of one provider call. Must not contain secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub struct Failure {
-    /// What it means.
+    /// The category, which decides whether the call is retried.
     pub class: FailureClass,
-    /// What was attempted and what came back, in one line.
+    /// One line that names the operation and the cause.
     pub message: String,
-    /// What would help, if known.
+    /// The suggested next step for the operator, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// How long the place asks us to wait, in milliseconds.
+    /// The delay that the backend requests before a retry, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
-    /// The call that failed, in the place's own word, where a verb makes several.
+    /// The name of the backend API operation that failed, if the provider method calls several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub at: Option<String>,
+    pub operation: Option<String>,
 }
 
 impl Failure {
     /// A failure of `class`.
     pub fn new(class: FailureClass, message: impl Into<String>) -> Self {
-        Self { class, message: message.into(), hint: None, retry_after_ms: None, at: None }
+        Self { class, message: message.into(), hint: None, retry_after_ms: None, operation: None }
     }
 
-    /// The same failure with its remedy.
+    /// Adds a hint for the operator.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());

@@ -9,17 +9,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use castrum_model::availability::{Leave, Left};
+use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::{Blob, Manifest, Peer};
 use castrum_model::names::{Digest, NodeName, Role, Timestamp};
 use castrum_model::resource::ExistingMachine;
 use castrum_model::status::NodeStatus;
-use castrum_model::wire::Published;
+use castrum_model::wire::ManifestVersion;
 
 use crate::{Failure, FailureClass};
 
-/// The fleet and the clock of a simulated site. See [`Provider::within`](crate::Provider::within).
-pub struct Within {
+/// The fleet and the clock of a simulated site. See [`Provider::simulation`](crate::Provider::simulation).
+pub struct SimulatedSite {
     /// The simulated nodes.
     pub fleet: Arc<dyn Fleet>,
     /// The virtual clock.
@@ -29,92 +29,101 @@ pub struct Within {
 /// The nodes of a cluster.
 #[async_trait]
 pub trait Fleet: Send + Sync {
-    /// Says where nodes are reached. Contact to the masters among them is made and kept in the background.
-    fn reach(&self, nodes: Vec<Reach>);
+    /// Sets the nodes' endpoints. Connections to the masters among them are opened and maintained in the
+    /// background.
+    fn set_endpoints(&self, nodes: Vec<NodeEndpoint>);
 
-    /// Waits until each master was tried once, or until there is no master to try.
-    async fn first_contact(&self);
+    /// Waits until one connection attempt to each master has finished. Returns immediately if there are no
+    /// masters.
+    async fn wait_for_first_contact(&self);
 
-    /// Brings the agent to a machine, admits it and starts it. A repeated call finds what is done already.
+    /// Installs the agent on a machine, issues its certificate and starts it. Idempotent.
     async fn enroll(&self, enrollment: &Enrollment) -> Result<(), Failure>;
 
-    /// Admits a node anew that joined with a keyring which was lost. What runs on it goes on, and it keeps its generation.
+    /// Issues new credentials to a node that joined under a keyring that was lost. The node keeps its
+    /// workloads and its generation.
     async fn readmit(&self, enrollment: &Enrollment) -> Result<(), Failure> {
-        let message = format!("{} has no keys to change", enrollment.reach.peer.name);
+        let message = format!("{} does not support replacing its credentials", enrollment.endpoint.peer.name);
         Err(Failure::new(FailureClass::Unsupported, message))
     }
 
-    /// Puts blobs into a master's depot; those that it has are skipped. `sent` is told bytes as they go.
-    async fn fill(
+    /// Uploads blobs to a master's artifact store, skipping those that it has. Calls `on_progress` with byte
+    /// counts during the upload.
+    async fn upload(
         &self,
         node: &NodeName,
         blobs: &[Blob],
-        sent: &(dyn Fn(u64) + Send + Sync),
+        on_progress: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<(), Failure>;
 
-    /// Gives manifests to the masters, signed. The answer holds those that were refused, with the reason.
+    /// Signs manifests and sends them to the masters. Returns the nodes whose manifests were rejected, with
+    /// the reason.
     async fn publish(&self, manifests: &[Publication]) -> Result<BTreeMap<NodeName, String>, Failure>;
 
-    /// Lets a master see off a node that leaves for good, and tells what is left of it. It may take its time while there is
-    /// something.
-    async fn leave(&self, node: &NodeName, leave: Leave) -> Result<Left, Failure>;
+    /// Asks a master to decommission a node, and returns what remains to be done. May block for a while if
+    /// anything remains.
+    async fn decommission(
+        &self,
+        node: &NodeName,
+        leave: DecommissionStep,
+    ) -> Result<DecommissionProgress, Failure>;
 
-    /// Waits until there is something new, and returns all of it.
-    async fn news(&self) -> Vec<News>;
+    /// Waits for at least one event and returns all queued events.
+    async fn next_events(&self) -> Vec<FleetEvent>;
 }
 
-/// A node and where the installer reaches it.
+/// A node and the address at which the CLI reaches it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reach {
+pub struct NodeEndpoint {
     /// The node, with its address inside the cluster.
     pub peer: Peer,
-    /// What the node is for.
+    /// The node's role.
     pub role: Role,
-    /// The address from here.
+    /// The address that is reachable from the CLI's host.
     pub address: IpAddr,
-    /// How to log in, where the blueprint says so.
+    /// The SSH login, if the blueprint declares an existing host.
     pub existing: Option<ExistingMachine>,
 }
 
-/// What bringing the agent to a machine needs.
+/// The inputs for installing the agent on a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrollment {
-    /// The node and where it is reached.
-    pub reach: Reach,
+    /// The node and its address.
+    pub endpoint: NodeEndpoint,
     /// The masters known so far.
     pub masters: Vec<Peer>,
-    /// The agent's program.
+    /// The agent binary.
     pub agent: Blob,
 }
 
-/// A manifest to be signed and given to its node.
+/// A manifest to sign and publish for its node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Publication {
     /// The manifest.
     pub manifest: Arc<Manifest>,
-    /// Its content.
+    /// The digest of the manifest's content.
     pub content: Digest,
 }
 
-/// Something that was learnt of a node.
+/// An event about a node.
 #[derive(Debug, Clone, PartialEq)]
-pub enum News {
-    /// A node's word, and how long ago it was said, in milliseconds.
+pub enum FleetEvent {
+    /// A node's status report and its age in milliseconds.
     Status(Box<NodeStatus>, u64),
-    /// A master holds a manifest for a node.
-    Published(NodeName, Published),
-    /// The manifest that a master holds for itself.
-    Holds(Arc<Manifest>),
-    /// A node proved its token and got its certificate.
+    /// A master stores a manifest for the node.
+    Published(NodeName, ManifestVersion),
+    /// The manifest that a master stores for itself.
+    MasterManifest(Arc<Manifest>),
+    /// A node presented a valid join token and received its certificate.
     Admitted(NodeName),
-    /// A node was not admitted.
+    /// A node's join request was rejected, for the given reason.
     Refused(NodeName, String),
 }
 
-/// What the installer goes by.
+/// The engine's source of time.
 #[async_trait]
 pub trait Clock: Send + Sync {
-    /// The time.
+    /// The current time.
     fn now(&self) -> Timestamp;
     /// Waits until `at`.
     async fn sleep_until(&self, at: Timestamp);

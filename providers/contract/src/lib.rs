@@ -1,9 +1,11 @@
-//! The provider contract: few verbs, all idempotent, over a closed list of resource kinds.
+//! The provider contract: a few idempotent methods over a fixed set of resource kinds.
 //!
-//! A provider is calls and mapping. It does not retry, plan or print: failures are classified ([`Failure`]) and one
-//! place in the installer decides about retrying. `providers/CONTRACT.md` is the table of MUSTs, and [`conformance`]
-//! holds a provider to it. A provider may live in a process of its own: [`run`] serves it there, and
-//! [`ProcessProvider`] is it here; what goes between them is `providers/PROTOCOL.md`.
+//! A provider only maps requests to backend API calls. It does not retry, plan or print: it classifies each
+//! error ([`Failure`]), and the engine decides whether to retry. `docs/extending/provider-contract.md`
+//! lists the requirements, and [`conformance`] tests them.
+//!
+//! A provider can run in a child process: [`run`] is the server, [`ProcessProvider`] is the client, and
+//! `docs/extending/provider-protocol.md` specifies the messages.
 
 mod client;
 pub mod conformance;
@@ -18,94 +20,99 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourcePath, Timestamp};
 
-pub use client::connection::{Line, Peer, Told};
+pub use client::connection::{LogContext, ProcessHandle, ProcessPipes};
 pub use client::executable::{EXECUTABLE_PREFIX, Executable};
 pub use client::validation::validate;
-pub use client::{Deadlines, Launch, ProcessProvider};
+pub use client::{CallTimeouts, Launcher, ProcessProvider};
 pub use failure::{Failure, FailureClass};
-pub use fleet::{Clock, Enrollment, Fleet, News, Publication, Reach, Within};
+pub use fleet::{Clock, Enrollment, Fleet, FleetEvent, NodeEndpoint, Publication, SimulatedSite};
 pub use protocol::{CONTRACT_VERSION, Hello, Validation, ValidationRequest};
 pub use resource::{
-    Abilities, Attachments, Blind, BootData, Change, Ensured, Exit, FirewallRule, FirewallSpec, ImageSpec,
-    KeySpec, LoadBalancerSpec, MachineSeen, MachineSpec, NetworkSpec, Observation, PowerState, Removed,
-    ResourceSeen, ResourceSpec, SubnetSpec, VolumeSpec, Wanted, Zone,
+    Attachments, Capabilities, Change, Egress, EnsureRequest, EnsureResponse, FirewallRule, FirewallSpec,
+    ImageSpec, KeySpec, LoadBalancerSpec, MachineSpec, NetworkSpec, Observation, ObservedMachine,
+    ObservedResource, PowerState, RemoveOutcome, ResourceSpec, SubnetSpec, TrafficSource, UnobservedSite,
+    UserData, VolumeSpec,
 };
-pub use server::{About, ServeError, run, serve};
+pub use server::{ProviderMetadata, ServeError, run, serve};
 
-/// One site of one cluster, as a provider serves it.
+/// Manages the infrastructure of one site of one cluster.
 ///
-/// A value of this trait is made for one cluster: everything it makes carries the labels
-/// `castrum-cluster=<id>` and `castrum-resource=<path>`, and it neither lists nor touches anything else.
+/// An instance labels everything that it creates with `castrum-cluster=<id>` and `castrum-resource=<path>`.
+/// It never lists or changes resources of other clusters.
 #[async_trait]
 pub trait Provider: Send + Sync {
-    /// What this place can do, as data for the planner. Asks nobody and changes nothing.
-    fn abilities(&self) -> Abilities;
+    /// The provider's capabilities, for the planner. Performs no I/O.
+    fn capabilities(&self) -> Capabilities;
 
-    /// Everything of this cluster that exists in the place.
+    /// Lists the cluster's resources at this site.
     ///
-    /// Failure is inside the answer: what could not be seen is listed as [`Blind`], never left out.
+    /// Errors are part of the result: anything that could not be listed is reported as [`UnobservedSite`], never
+    /// omitted.
     async fn observe(&self) -> Observation;
 
-    /// Makes the resource as wanted, or finds it so. A repeated or concurrent call is the same call.
-    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure>;
+    /// Creates or updates a resource to match the request. Repeated and concurrent calls have the same effect
+    /// as one call.
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure>;
 
-    /// Removes the resource; one that does not exist is removed already. Proves ownership first.
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure>;
+    /// Verifies ownership and deletes the resource. Succeeds if the resource does not exist.
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure>;
 
-    /// Power control of machines, where the place has it.
-    fn power(&self) -> Option<&dyn Power> {
+    /// Power control for machines, if supported.
+    fn power(&self) -> Option<&dyn PowerControl> {
         None
     }
 
-    /// Looking up images by name, where machines start from images of the place's own.
-    fn images(&self) -> Option<&dyn Images> {
+    /// Image lookup by release name, if machines boot from the provider's own images.
+    fn images(&self) -> Option<&dyn ImageLookup> {
         None
     }
 
-    /// Nodes and time of the place, where they live in this process.
-    fn within(&self) -> Option<Within> {
+    /// The in-process nodes and clock of a simulated site. Real providers return `None`.
+    fn simulation(&self) -> Option<SimulatedSite> {
         None
     }
 
-    /// What must be true of this host or account before anything is made; each finding carries its remedy.
+    /// Checks the prerequisites of this host or account before anything is created. Each failure has a hint.
     ///
-    /// `machines` will be created after others are deleted. Report each reason why one of them cannot be created.
+    /// `machines` will be created after others are deleted. Report each reason why one of them cannot be
+    /// created.
     async fn preflight(&self, _machines: &[MachineSpec]) -> Vec<Failure> {
         Vec::new()
     }
 }
 
-/// Power control of machines, from outside them.
+/// Out-of-band power control for machines.
 #[async_trait]
-pub trait Power: Send + Sync {
+pub trait PowerControl: Send + Sync {
     /// The machine's power state.
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure>;
-    /// Brings the machine into `wanted`; being there already is success. Stopping asks the system to shut down first.
-    async fn set(&self, machine: &ResourcePath, wanted: PowerState) -> Result<(), Failure>;
-    /// Takes the power away at once, as pulling the plug does.
+    /// Moves the machine to the `desired` state, and succeeds if it is there already. Powering off attempts a
+    /// graceful shutdown first.
+    async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure>;
+    /// Cuts the power immediately, without a graceful shutdown.
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure>;
 }
 
-/// The images of a place.
+/// Resolves OS release names to the provider's image ids.
 #[async_trait]
-pub trait Images: Send + Sync {
-    /// The id of the newest image of a release, as in `debian-12`, to be pinned: it is asked for when a cluster is made, and when somebody
-    /// wants newer images.
+pub trait ImageLookup: Send + Sync {
+    /// Returns the id of the newest image of a release such as `debian-12`. Castrum pins the id when it
+    /// creates a cluster and when the operator requests newer images.
     async fn find(&self, release: &str) -> Result<String, Failure>;
 }
 
-/// The value of the label that says which cluster a resource belongs to.
+/// The label that holds the id of a resource's cluster.
 pub const CLUSTER_LABEL: &str = "castrum-cluster";
-/// The label that says which resource of the cluster it is.
+/// The label that holds a resource's path within its cluster.
 pub const RESOURCE_LABEL: &str = "castrum-resource";
 
-/// The time by this machine's clock, as it is written down beside what is made and seen.
+/// The current system time, for timestamps on resources and observations.
 pub fn now() -> Timestamp {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// The key under which a create of `path` is the same create, however often it is sent.
+/// The idempotency key for creating `path`. It depends only on the cluster and the path.
 pub fn idempotency_key(cluster: &ClusterId, path: &ResourcePath) -> String {
     let text = format!("castrum\0{cluster}\0{path}");
     castrum_model::names::Digest::of(text.as_bytes()).as_str()[..32].to_owned()

@@ -1,4 +1,4 @@
-//! The messages of the provider protocol (`providers/PROTOCOL.md`) and their JSON encoding.
+//! The messages of the provider protocol (`docs/extending/provider-protocol.md`) and their JSON encoding.
 //!
 //! Only this module serializes user data, which holds a join token. The types that carry it do not implement `Debug`.
 
@@ -13,111 +13,111 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    Abilities, Blind, BootData, CLUSTER_LABEL, Failure, MachineSpec, Observation, PowerState, RESOURCE_LABEL,
-    ResourceSeen, ResourceSpec, Wanted, idempotency_key,
+    CLUSTER_LABEL, Capabilities, EnsureRequest, Failure, MachineSpec, Observation, ObservedResource,
+    PowerState, RESOURCE_LABEL, ResourceSpec, UnobservedSite, UserData, idempotency_key,
 };
 
-/// The version of the contract that is spoken here.
+/// The contract version that this crate implements.
 pub const CONTRACT_VERSION: u32 = 1;
 
-/// The first message: for which site of which cluster a provider is wanted.
+/// The first message to a provider, which selects the cluster and the site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The version of the contract that the installer speaks.
+    /// The contract version that the client implements.
     pub contract: u32,
     /// The cluster.
     pub cluster: ClusterId,
     /// The site.
     pub site: SiteName,
-    /// What the blueprint says about the site.
+    /// The site's `settings` from the blueprint.
     #[serde(default)]
     pub settings: BTreeMap<String, Value>,
 }
 
 impl Hello {
-    /// A greeting in the version of this crate.
+    /// Creates a `hello` with this crate's contract version.
     pub fn new(cluster: ClusterId, site: SiteName, settings: BTreeMap<String, Value>) -> Self {
         Self { contract: CONTRACT_VERSION, cluster, site, settings }
     }
 }
 
-/// A provider's answer to the greeting.
+/// A provider's response to an accepted `hello`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Welcome {
+pub(crate) struct HelloResponse {
     pub(crate) contract: u32,
     pub(crate) provider: String,
     pub(crate) version: String,
-    pub(crate) abilities: WireAbilities,
+    pub(crate) capabilities: WireCapabilities,
 }
 
-/// A provider that does not take the greeting.
+/// A provider's response to a rejected `hello`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Refusal {
+pub(crate) struct HelloRejection {
     pub(crate) failure: Failure,
 }
 
-/// Abilities without the provider's name, which stands beside them.
+/// Capabilities as sent in the protocol. The provider's name is a separate field of the response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "independent capabilities")]
-pub(crate) struct WireAbilities {
+pub(crate) struct WireCapabilities {
     kinds: Vec<String>,
-    boot_data: bool,
+    user_data: bool,
     power: bool,
     #[serde(default, skip_serializing_if = "is_zero")]
     stale_ms: u64,
     #[serde(default, skip_serializing_if = "is_false")]
     image_names: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    fixed: Vec<String>,
+    immutable: Vec<String>,
     #[serde(default, skip_serializing_if = "is_false")]
     identity: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     machine_settings: BTreeMap<Role, MachineSettings>,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands over a reference")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_false(flag: &bool) -> bool {
     !flag
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands over a reference")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(millis: &u64) -> bool {
     *millis == 0
 }
 
-impl WireAbilities {
-    pub(crate) fn of(abilities: &Abilities) -> Self {
-        let kinds = abilities.kinds.iter().map(|kind| kind.as_str().to_owned()).collect();
-        let Abilities { boot_data, power, stale_ms, image_names, identity, .. } = *abilities;
-        let machine_settings = abilities.machine_settings.clone();
-        let fixed = abilities.fixed.iter().map(|property| property.as_str().to_owned()).collect();
-        Self { kinds, boot_data, power, stale_ms, image_names, fixed, identity, machine_settings }
+impl WireCapabilities {
+    pub(crate) fn from_capabilities(capabilities: &Capabilities) -> Self {
+        let kinds = capabilities.kinds.iter().map(|kind| kind.as_str().to_owned()).collect();
+        let Capabilities { user_data, power, stale_ms, image_names, identity, .. } = *capabilities;
+        let machine_settings = capabilities.machine_settings.clone();
+        let immutable = capabilities.immutable.iter().map(|property| property.as_str().to_owned()).collect();
+        Self { kinds, user_data, power, stale_ms, image_names, immutable, identity, machine_settings }
     }
 
-    /// Kinds and properties that are not known here are left out: nothing here could ask for them.
-    pub(crate) fn read(&self, provider: &str) -> Abilities {
+    /// Drops unknown resource kinds and properties, because this version can never request them.
+    pub(crate) fn to_capabilities(&self, provider: &str) -> Capabilities {
         let known = |kind: &ResourceKind| self.kinds.iter().any(|name| name == kind.as_str());
-        Abilities {
+        Capabilities {
             provider: provider.to_owned(),
             kinds: ResourceKind::ALL.into_iter().filter(known).collect(),
-            boot_data: self.boot_data,
+            user_data: self.user_data,
             power: self.power,
             stale_ms: self.stale_ms,
             image_names: self.image_names,
-            fixed: self.fixed.iter().filter_map(|name| name.parse().ok()).collect(),
+            immutable: self.immutable.iter().filter_map(|name| name.parse().ok()).collect(),
             identity: self.identity,
             machine_settings: self.machine_settings.clone(),
         }
     }
 }
 
-/// What is asked for.
+/// The method and parameters of a call.
 #[derive(Serialize, Deserialize)]
-#[serde(tag = "verb", rename_all = "kebab-case")]
-pub(crate) enum Verb {
+#[serde(tag = "method", rename_all = "kebab-case")]
+pub(crate) enum Method {
     Observe,
     Ensure {
-        wanted: Box<WireWanted>,
+        request: Box<WireEnsureRequest>,
     },
     Remove {
         path: ResourcePath,
@@ -143,8 +143,8 @@ pub(crate) enum Verb {
     Unknown,
 }
 
-impl Verb {
-    /// The name of the verb in the protocol.
+impl Method {
+    /// The method's name in the protocol.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Observe => "observe",
@@ -160,83 +160,88 @@ impl Verb {
     }
 }
 
-/// One resource as it shall be, with all that a provider in another language would have to compute.
+/// The desired state of one resource, with derived values precomputed for providers in other languages.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct WireWanted {
+pub(crate) struct WireEnsureRequest {
     path: ResourcePath,
     spec: ResourceSpec,
     /// The digest of the spec.
     digest: Digest,
-    /// The idempotency key of its creation.
-    key: String,
-    /// What it has to carry.
+    /// The idempotency key for creating the resource.
+    idempotency_key: String,
+    /// The labels that the provider must set on the resource.
     labels: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    boot_data: Option<String>,
+    user_data: Option<String>,
 }
 
-impl WireWanted {
-    pub(crate) fn of(wanted: &Wanted, cluster: &ClusterId) -> Self {
+impl WireEnsureRequest {
+    pub(crate) fn new(request: &EnsureRequest, cluster: &ClusterId) -> Self {
         let labels =
-            [(CLUSTER_LABEL, cluster.to_string()), (RESOURCE_LABEL, wanted.path.to_string())].into_iter();
+            [(CLUSTER_LABEL, cluster.to_string()), (RESOURCE_LABEL, request.path.to_string())].into_iter();
         Self {
-            path: wanted.path.clone(),
-            spec: wanted.spec.clone(),
-            digest: wanted.spec.digest(),
-            key: idempotency_key(cluster, &wanted.path),
+            path: request.path.clone(),
+            spec: request.spec.clone(),
+            digest: request.spec.digest(),
+            idempotency_key: idempotency_key(cluster, &request.path),
             labels: labels.map(|(name, value)| (name.to_owned(), value)).collect(),
-            boot_data: wanted.boot_data.as_ref().map(|boot_data| boot_data.expose().to_owned()),
+            user_data: request.user_data.as_ref().map(|user_data| user_data.expose().to_owned()),
         }
     }
 
-    /// `None`: the spec says something that is not known here, and would be left out silently.
-    pub(crate) fn read(self) -> Option<Wanted> {
+    /// Returns `None` if the digest does not match, which means that the spec has fields that this version
+    /// would silently ignore.
+    pub(crate) fn into_request(self) -> Option<EnsureRequest> {
         let same = self.spec.digest() == self.digest;
-        same.then(|| Wanted {
+        same.then(|| EnsureRequest {
             path: self.path,
             spec: self.spec,
-            boot_data: self.boot_data.map(BootData::new),
+            user_data: self.user_data.map(UserData::new),
         })
     }
 }
 
-/// What was seen in one look. The time is the asker's.
+/// The result of `observe`. The client adds the timestamp.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct WireObservation {
-    pub(crate) seen: BTreeMap<ResourcePath, ResourceSeen>,
+    pub(crate) resources: BTreeMap<ResourcePath, ObservedResource>,
     #[serde(default)]
-    pub(crate) blind: Vec<Blind>,
+    pub(crate) unobserved: Vec<UnobservedSite>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) identity: Option<String>,
 }
 
 impl From<Observation> for WireObservation {
-    fn from(whole: Observation) -> Self {
-        Self { seen: whole.seen, blind: whole.blind, identity: whole.identity }
+    fn from(observation: Observation) -> Self {
+        Self {
+            resources: observation.resources,
+            unobserved: observation.unobserved,
+            identity: observation.identity,
+        }
     }
 }
 
-/// A message with its kind, as one line.
-fn line(say: &str, body: impl Serialize) -> String {
-    // Everything here is plain data, whose keys are texts.
+/// Encodes a message and its type as one line of JSON.
+fn encode(message_type: &str, body: impl Serialize) -> String {
+    // Serialization cannot fail: all messages are plain data with string keys.
     let mut body = serde_json::to_value(body).unwrap_or_default();
-    body["say"] = say.into();
+    body["type"] = message_type.into();
     format!("{body}\n")
 }
 
 pub(crate) fn hello(hello: &Hello) -> String {
-    line("hello", hello)
+    encode("hello", hello)
 }
 
 /// A `hello` that asks for validation only.
 pub(crate) fn validate(hello: &Hello, zones: &[String]) -> String {
     let mut body = serde_json::to_value(hello).unwrap_or_default();
     body["validate"] = json!({ "zones": zones });
-    line("hello", body)
+    encode("hello", body)
 }
 
 pub(crate) fn validated(validation: &Validation) -> String {
-    line("validated", validation)
+    encode("validated", validation)
 }
 
 /// The zones in a `hello` line that asks for validation only; `None` for any other line.
@@ -245,37 +250,37 @@ pub(crate) fn zones_to_validate(line: &[u8]) -> Option<Vec<String>> {
     Some(Vec::deserialize(&hello.get("validate")?["zones"]).unwrap_or_default())
 }
 
-pub(crate) fn welcome(welcome: &Welcome) -> String {
-    line("hello", welcome)
+pub(crate) fn hello_response(welcome: &HelloResponse) -> String {
+    encode("hello", welcome)
 }
 
 pub(crate) fn refuse(failure: &Failure) -> String {
-    line("refuse", json!({ "failure": failure }))
+    encode("reject", json!({ "failure": failure }))
 }
 
-pub(crate) fn call(id: u64, deadline_ms: u64, verb: &Verb) -> String {
-    let mut body = serde_json::to_value(verb).unwrap_or_default();
+pub(crate) fn call(id: u64, deadline_ms: u64, method: &Method) -> String {
+    let mut body = serde_json::to_value(method).unwrap_or_default();
     body["id"] = id.into();
     body["deadline_ms"] = deadline_ms.into();
-    line("call", body)
+    encode("call", body)
 }
 
 pub(crate) fn cancel(id: u64) -> String {
-    line("cancel", json!({ "id": id }))
+    encode("cancel", json!({ "id": id }))
 }
 
 pub(crate) fn shutdown() -> String {
-    line("shutdown", json!({}))
+    encode("shutdown", json!({}))
 }
 
-pub(crate) fn answer(id: u64, result: &Result<Value, Failure>) -> String {
+pub(crate) fn response(id: u64, result: &Result<Value, Failure>) -> String {
     match result {
-        Ok(result) => line("answer", json!({ "id": id, "result": result })),
-        Err(failure) => line("failure", json!({ "id": id, "failure": failure })),
+        Ok(result) => encode("response", json!({ "id": id, "result": result })),
+        Err(failure) => encode("failure", json!({ "id": id, "failure": failure })),
     }
 }
 
-/// What is wrong with a text that should be JSON, without a word of it.
+/// Describes a JSON error without quoting the input, which may contain secrets.
 pub(crate) fn describe_json_error(error: &serde_json::Error) -> String {
     format!("{:?} error in column {}", error.classify(), error.column())
 }
@@ -301,27 +306,27 @@ pub struct Validation {
 
 #[cfg(test)]
 mod tests {
-    use castrum_model::resource::Property;
+    use castrum_model::resource::MachineProperty;
 
     use super::*;
 
     #[test]
-    fn abilities_come_through_whole_and_without_what_is_not_known_here() {
-        let told = Abilities {
-            provider: "place".to_owned(),
+    fn capabilities_round_trip_and_unknown_values_are_dropped() {
+        let original = Capabilities {
+            provider: "example".to_owned(),
             kinds: vec![ResourceKind::Network, ResourceKind::Machine],
-            boot_data: true,
+            user_data: true,
             power: true,
             stale_ms: 7,
             image_names: true,
-            fixed: Property::ALL.into(),
+            immutable: MachineProperty::ALL.into(),
             identity: true,
             machine_settings: [(Role::PublicAgent, [("spot".to_owned(), "true".to_owned())].into())].into(),
         };
-        let mut wire = serde_json::to_value(WireAbilities::of(&told)).expect("JSON");
-        wire["fixed"].as_array_mut().expect("a list").push("colour".into());
+        let mut wire = serde_json::to_value(WireCapabilities::from_capabilities(&original)).expect("JSON");
+        wire["immutable"].as_array_mut().expect("a list").push("colour".into());
         wire["kinds"].as_array_mut().expect("a list").push("moon".into());
-        let read: WireAbilities = serde_json::from_value(wire).expect("abilities");
-        assert_eq!(read.read("place"), told);
+        let read: WireCapabilities = serde_json::from_value(wire).expect("valid capabilities");
+        assert_eq!(read.to_capabilities("example"), original);
     }
 }

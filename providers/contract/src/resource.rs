@@ -1,92 +1,93 @@
-//! What is asked of a provider and what it answers, as plain data.
+//! The request and response types of the provider methods.
 //!
-//! The specs of resources are words of the pure core ([`castrum_model::resource`]); they are named here again
-//! because every provider speaks them.
+//! Resource specs are defined in [`castrum_model::resource`] and re-exported here because every provider
+//! needs them.
 
 use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourcePath, Timestamp};
 pub use castrum_model::resource::{
-    Abilities, Attachments, Blind, Exit, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec,
-    MachineSeen, MachineSpec, NetworkSpec, PowerState, ResourceSeen, ResourceSpec, SubnetSpec, VolumeSpec,
-    Zone,
+    Attachments, Capabilities, Egress, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec,
+    MachineSpec, NetworkSpec, ObservedMachine, ObservedResource, PowerState, ResourceSpec, SubnetSpec,
+    TrafficSource, UnobservedSite, VolumeSpec,
 };
 use serde::{Deserialize, Serialize};
 
-/// Everything of the cluster that was seen in one look.
+/// The cluster's resources at one site, as returned by one `observe` call.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Observation {
-    /// What exists.
-    pub seen: BTreeMap<ResourcePath, ResourceSeen>,
-    /// What could not be looked at, and why.
-    pub blind: Vec<Blind>,
-    /// Identifies the site that was observed, such as an account and a region. Required if [`Abilities::identity`] is set,
-    /// unless the whole site is blind.
+    /// The resources that exist.
+    pub resources: BTreeMap<ResourcePath, ObservedResource>,
+    /// The sites or resource kinds that could not be listed, with the reasons.
+    pub unobserved: Vec<UnobservedSite>,
+    /// Identifies the site that was observed, such as an account and a region. Required if
+    /// [`Capabilities::identity`] is set, unless the whole site is unobserved.
     pub identity: Option<String>,
-    /// When the look began.
+    /// When the observation started.
     pub taken_at: Timestamp,
 }
 
-/// One resource as it shall be. It travels to another process only as the protocol's own type, never as it is.
+/// The desired state of one resource. Not serializable: the protocol has its own type for it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Wanted {
-    /// Which resource.
+pub struct EnsureRequest {
+    /// The resource's path.
     pub path: ResourcePath,
-    /// Its properties.
+    /// The desired properties.
     pub spec: ResourceSpec,
-    /// What a new machine is told at its first boot; only machines have it, and only their creation reads it.
-    pub boot_data: Option<BootData>,
+    /// User data for the first boot. Only set for machines, and only read when a machine is created.
+    pub user_data: Option<UserData>,
 }
 
-/// Opaque bytes for a machine's first boot (cloud-init user-data). It holds a one-time token, so it is not printed.
+/// The cloud-init user data for a machine's first boot. It contains a one-time join token, so `Debug` omits
+/// the content.
 #[derive(Clone, PartialEq, Eq)]
-pub struct BootData(String);
+pub struct UserData(String);
 
-impl BootData {
-    /// Wraps rendered boot data.
+impl UserData {
+    /// Wraps rendered user data.
     pub fn new(text: String) -> Self {
         Self(text)
     }
 
-    /// The text itself, for handing to the machine.
+    /// Returns the secret text, to pass to the machine.
     pub fn expose(&self) -> &str {
         &self.0
     }
 }
 
-impl std::fmt::Debug for BootData {
+impl std::fmt::Debug for UserData {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "BootData({} bytes)", self.0.len())
+        write!(f, "UserData({} bytes)", self.0.len())
     }
 }
 
-/// What `ensure` did.
+/// The result of `ensure`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Ensured {
+pub struct EnsureResponse {
     /// Whether anything was changed.
     pub change: Change,
-    /// The resource as it is now.
-    pub seen: ResourceSeen,
+    /// The resource's state after the call.
+    pub resource: ObservedResource,
 }
 
-/// Whether a resource had to be touched.
+/// Whether `ensure` created the resource, updated it or left it unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Change {
-    /// It did not exist.
+    /// The resource did not exist and was created.
     Created,
-    /// It existed with other properties.
+    /// The resource existed and was updated.
     Changed,
-    /// It was as wanted.
+    /// The resource already matched the request.
     Unchanged,
 }
 
-/// What `remove` found.
+/// The result of `remove`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Removed {
-    /// It existed and is gone.
+pub enum RemoveOutcome {
+    /// The resource existed and was deleted.
     Removed,
-    /// It did not exist.
+    /// The resource did not exist.
     Absent,
 }

@@ -1,11 +1,8 @@
 //! The server side of the provider protocol: serves a [`Provider`] on standard input and output.
 //!
-//! ```text
-//!   hello ──▶ make the provider ──▶ hello back ──▶ calls at once, each until its answer, its deadline or its cancel
-//!                    │ refused                               │ shutdown, or the end of the input
-//!                    ▼                                       ▼
-//!                  refuse, end                       drop what runs, end
-//! ```
+//! The server builds the provider from the `hello` message, or rejects the message and exits. It then runs
+//! calls concurrently, each until it completes, times out or is cancelled. On `shutdown` or at the end of the
+//! input, it drops the running calls and exits.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -21,17 +18,17 @@ use tokio::time::timeout;
 
 use crate::protocol::framing::{LINE_LIMIT, LineError, next_line, write_lines};
 use crate::protocol::{
-    self, CONTRACT_VERSION, Hello, Verb, Welcome, WireAbilities, WireObservation, WireWanted,
-    describe_json_error,
+    self, CONTRACT_VERSION, Hello, HelloResponse, Method, WireCapabilities, WireEnsureRequest,
+    WireObservation, describe_json_error,
 };
-use crate::{Failure, FailureClass, Images, Power, Provider, Validation, ValidationRequest};
+use crate::{Failure, FailureClass, ImageLookup, PowerControl, Provider, Validation, ValidationRequest};
 
-/// Who serves.
+/// The name, version and settings validator of a provider executable.
 #[derive(Debug, Clone, Copy)]
-pub struct About {
+pub struct ProviderMetadata {
     /// The provider's name, as in `castrum-provider-NAME`.
     pub name: &'static str,
-    /// Its own version.
+    /// The provider's version.
     pub version: &'static str,
     /// Checks a site's settings without credentials or network access.
     pub validate: fn(&ValidationRequest) -> Validation,
@@ -40,14 +37,14 @@ pub struct About {
 /// Why serving ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The input broke off, or had a line without end.
-    #[error("the input cannot be read")]
+    /// Reading the input failed, or a line exceeded the length limit.
+    #[error("failed to read the input")]
     Read(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The first line was something else than a greeting.
-    #[error("the input does not begin with a greeting: {0}")]
-    NoGreeting(String),
-    /// The provider could not be made from the greeting.
-    #[error("the greeting was refused")]
+    /// The first line was not a valid `hello` message.
+    #[error("the input does not start with a valid `hello` message: {0}")]
+    InvalidHello(String),
+    /// The provider could not be built from the `hello` message.
+    #[error("the provider rejected the `hello` message")]
     Refused(#[source] Failure),
 }
 
@@ -57,11 +54,12 @@ impl From<LineError> for ServeError {
     }
 }
 
-/// How long answers that are written already may take to leave.
-const FLUSH: Duration = Duration::from_secs(5);
+/// How long to wait for queued responses to be written before exiting.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves one provider on standard input and output until the input ends. The whole of a provider's `main`.
-pub fn run<P, F>(about: About, make: impl FnOnce(Hello) -> F) -> ExitCode
+/// Serves one provider on standard input and output until the input ends. A provider's `main` needs to call
+/// nothing else.
+pub fn run<P, F>(info: ProviderMetadata, build: impl FnOnce(Hello) -> F) -> ExitCode
 where
     P: Provider + 'static,
     F: Future<Output = Result<P, Failure>>,
@@ -69,12 +67,12 @@ where
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("no runtime: {error}");
+            eprintln!("failed to start the async runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
-    let served = runtime.block_on(serve(about, make, tokio::io::stdin(), tokio::io::stdout()));
-    // A read of standard input that is under way cannot be called back.
+    let served = runtime.block_on(serve(info, build, tokio::io::stdin(), tokio::io::stdout()));
+    // A pending read of standard input cannot be cancelled, so do not wait for it.
     runtime.shutdown_background();
     match served {
         Ok(()) => ExitCode::SUCCESS,
@@ -85,10 +83,11 @@ where
     }
 }
 
-/// Serves the provider that `make` makes from the greeting, until the input ends or asks for the end.
+/// Serves the provider that `build` creates from the `hello` message, until `shutdown` or the end of the
+/// input.
 pub async fn serve<P, F>(
-    about: About,
-    make: impl FnOnce(Hello) -> F,
+    info: ProviderMetadata,
+    build: impl FnOnce(Hello) -> F,
     reader: impl AsyncRead + Unpin,
     writer: impl AsyncWrite + Unpin + Send + 'static,
 ) -> Result<(), ServeError>
@@ -98,15 +97,15 @@ where
 {
     let (outbox, lines) = unbounded_channel();
     let writing = tokio::spawn(write_lines(writer, lines));
-    let ended = greet_and_serve(about, make, BufReader::new(reader), outbox).await;
-    // Whoever does not read the last answers does not keep us.
-    let _ = timeout(FLUSH, writing).await;
-    ended
+    let result = handshake_and_serve(info, build, BufReader::new(reader), outbox).await;
+    // Do not block on a client that has stopped reading.
+    let _ = timeout(FLUSH_TIMEOUT, writing).await;
+    result
 }
 
-async fn greet_and_serve<P, F>(
-    about: About,
-    make: impl FnOnce(Hello) -> F,
+async fn handshake_and_serve<P, F>(
+    info: ProviderMetadata,
+    build: impl FnOnce(Hello) -> F,
     mut reader: BufReader<impl AsyncRead + Unpin>,
     outbox: UnboundedSender<String>,
 ) -> Result<(), ServeError>
@@ -115,92 +114,92 @@ where
     F: Future<Output = Result<P, Failure>>,
 {
     let Some(first) = next_line(&mut reader, &mut Vec::new(), LINE_LIMIT).await? else { return Ok(()) };
-    let begun = match read_hello(&first)? {
+    let built = match read_hello(&first)? {
         hello if hello.contract == CONTRACT_VERSION => {
             if let Some(zones) = protocol::zones_to_validate(&first) {
                 let request = ValidationRequest { settings: hello.settings, zones };
-                let _ = outbox.send(protocol::validated(&(about.validate)(&request)));
+                let _ = outbox.send(protocol::validated(&(info.validate)(&request)));
                 return Ok(());
             }
-            make(hello).await
+            build(hello).await
         }
-        hello => Err(other_version(about, hello.contract)),
+        hello => Err(version_mismatch(info, hello.contract)),
     };
-    let provider = match begun {
+    let provider = match built {
         Ok(provider) => provider,
         Err(failure) => {
             let _ = outbox.send(protocol::refuse(&failure));
             return Err(ServeError::Refused(failure));
         }
     };
-    let _ = outbox.send(protocol::welcome(&Welcome {
+    let _ = outbox.send(protocol::hello_response(&HelloResponse {
         contract: CONTRACT_VERSION,
-        provider: about.name.to_owned(),
-        version: about.version.to_owned(),
-        abilities: WireAbilities::of(&provider.abilities()),
+        provider: info.name.to_owned(),
+        version: info.version.to_owned(),
+        capabilities: WireCapabilities::from_capabilities(&provider.capabilities()),
     }));
-    let mut desk =
-        Desk { provider: Arc::new(provider), outbox, running: JoinSet::new(), calls: BTreeMap::new() };
+    let mut dispatcher =
+        Dispatcher { provider: Arc::new(provider), outbox, running: JoinSet::new(), calls: BTreeMap::new() };
     let mut line = Vec::new();
     loop {
         tokio::select! {
             read = next_line(&mut reader, &mut line, LINE_LIMIT) => match read? {
-                Some(line) if !desk.take(&line) => return Ok(()),
+                Some(line) if !dispatcher.handle_line(&line) => return Ok(()),
                 Some(_) => {}
                 None => return Ok(()),
             },
-            Some(done) = desk.running.join_next_with_id() => desk.done(done),
+            Some(done) = dispatcher.running.join_next_with_id() => dispatcher.finish_call(done),
         }
     }
 }
 
 fn read_hello(line: &[u8]) -> Result<Hello, ServeError> {
-    let value: Value =
-        serde_json::from_slice(line).map_err(|error| ServeError::NoGreeting(describe_json_error(&error)))?;
-    if value["say"] != "hello" {
-        return Err(ServeError::NoGreeting("it says something else than `hello`".to_owned()));
+    let value: Value = serde_json::from_slice(line)
+        .map_err(|error| ServeError::InvalidHello(describe_json_error(&error)))?;
+    if value["type"] != "hello" {
+        return Err(ServeError::InvalidHello("the first message has another type".to_owned()));
     }
-    // A greeting of another version may look otherwise; its number is what matters then.
+    // Another contract version may have a different `hello` format, so report the version.
     let version = value["contract"].as_u64();
     serde_json::from_value(value).map_err(|error| match version {
         Some(version) => {
-            ServeError::NoGreeting(format!("contract version {version}, {}", describe_json_error(&error)))
+            ServeError::InvalidHello(format!("contract version {version}, {}", describe_json_error(&error)))
         }
-        None => ServeError::NoGreeting(describe_json_error(&error)),
+        None => ServeError::InvalidHello(describe_json_error(&error)),
     })
 }
 
-fn other_version(about: About, version: u32) -> Failure {
+fn version_mismatch(info: ProviderMetadata, version: u32) -> Failure {
     let text = format!(
-        "provider `{}` {} speaks version {CONTRACT_VERSION} of the contract, and was greeted in version {version}",
-        about.name, about.version
+        "provider `{}` {} implements contract version {CONTRACT_VERSION}, but the client requested version {version}",
+        info.name, info.version
     );
     Failure::new(FailureClass::Unsupported, text)
-        .with_hint("use a provider and a Castrum of the same contract version")
+        .with_hint("use provider and Castrum releases with the same contract version")
 }
 
-type Done = (u64, Result<Value, Failure>);
+type CallResult = (u64, Result<Value, Failure>);
 
-/// The calls under way.
-struct Desk<P> {
+/// Runs calls concurrently and sends their responses.
+struct Dispatcher<P> {
     provider: Arc<P>,
     outbox: UnboundedSender<String>,
-    running: JoinSet<Done>,
+    running: JoinSet<CallResult>,
     calls: BTreeMap<u64, AbortHandle>,
 }
 
-impl<P: Provider + 'static> Desk<P> {
-    /// Takes in one line. Whether to go on.
-    fn take(&mut self, line: &[u8]) -> bool {
+impl<P: Provider + 'static> Dispatcher<P> {
+    /// Handles one input line. Returns `false` on `shutdown`.
+    fn handle_line(&mut self, line: &[u8]) -> bool {
         let message: Value = match serde_json::from_slice(line) {
             Ok(message) => message,
             Err(error) => {
-                tracing::warn!("a line that is no message was left out: {}", describe_json_error(&error));
+                tracing::warn!("ignoring a line that is not valid JSON: {}", describe_json_error(&error));
                 return true;
             }
         };
         let id = message["id"].as_u64();
-        match (message["say"].as_str(), id) {
+        match (message["type"].as_str(), id) {
             (Some("shutdown"), _) => return false,
             (Some("call"), Some(id)) => self.call(id, message),
             (Some("cancel"), Some(id)) => {
@@ -208,35 +207,35 @@ impl<P: Provider + 'static> Desk<P> {
                     call.abort();
                 }
             }
-            (say, _) => tracing::warn!("a message that is not known was left out: {say:?}"),
+            (message_type, _) => tracing::warn!("ignoring a message of unknown type {message_type:?}"),
         }
         true
     }
 
     fn call(&mut self, id: u64, message: Value) {
         let deadline = message["deadline_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis);
-        let verb = match serde_json::from_value::<Verb>(message) {
+        let method = match serde_json::from_value::<Method>(message) {
             _ if self.calls.contains_key(&id) => {
-                return self.answer(id, &Err(invalid(format!("the number {id} is in use"))));
+                return self.respond(id, &Err(invalid(format!("call id {id} is already in use"))));
             }
-            Ok(verb) => verb,
-            // The error's own text may hold what was sent.
-            Err(_) => return self.answer(id, &Err(invalid("the call cannot be read".to_owned()))),
+            Ok(method) => method,
+            // Omit the serde error, which may quote user data.
+            Err(_) => return self.respond(id, &Err(invalid("failed to parse the call".to_owned()))),
         };
         let provider = Arc::clone(&self.provider);
         let work = async move {
-            let done = timeout(deadline, perform(&*provider, verb)).await;
-            let late = || Failure::new(FailureClass::Transient, "the deadline passed before it was done");
+            let done = timeout(deadline, perform(&*provider, method)).await;
+            let late = || Failure::new(FailureClass::Transient, "the call exceeded its deadline");
             (id, done.unwrap_or_else(|_| Err(late())))
         };
         self.calls.insert(id, self.running.spawn(work));
     }
 
-    fn done(&mut self, done: Result<(tokio::task::Id, Done), tokio::task::JoinError>) {
+    fn finish_call(&mut self, done: Result<(tokio::task::Id, CallResult), tokio::task::JoinError>) {
         match done {
             Ok((_, (id, result))) => {
                 self.calls.remove(&id);
-                self.answer(id, &result);
+                self.respond(id, &result);
             }
             Err(error) if error.is_cancelled() => {}
             Err(error) => {
@@ -245,18 +244,18 @@ impl<P: Provider + 'static> Desk<P> {
                     return;
                 };
                 self.calls.remove(&id);
-                self.answer(id, &Err(invalid("the provider has a fault: it panicked".to_owned())));
+                self.respond(id, &Err(invalid("the provider panicked, which is a bug".to_owned())));
             }
         }
     }
 
-    fn answer(&self, id: u64, result: &Result<Value, Failure>) {
-        let mut line = protocol::answer(id, result);
+    fn respond(&self, id: u64, result: &Result<Value, Failure>) {
+        let mut line = protocol::response(id, result);
         if line.len() > LINE_LIMIT {
-            let failure = invalid(format!("the answer is longer than {LINE_LIMIT} bytes"));
-            line = protocol::answer(id, &Err(failure));
+            let failure = invalid(format!("the response is longer than {LINE_LIMIT} bytes"));
+            line = protocol::response(id, &Err(failure));
         }
-        // An installer that is gone reads no answers; the end of the input follows.
+        // Sending fails only if the client has exited, and then the input ends too.
         let _ = self.outbox.send(line);
     }
 }
@@ -265,38 +264,42 @@ fn invalid(text: String) -> Failure {
     Failure::new(FailureClass::Invalid, text)
 }
 
-async fn perform(provider: &impl Provider, verb: Verb) -> Result<Value, Failure> {
-    match verb {
-        Verb::Observe => value(WireObservation::from(provider.observe().await)),
-        Verb::Ensure { wanted } => value(ensure(provider, *wanted).await?),
-        Verb::Remove { path } => value(provider.remove(&path).await?),
-        Verb::PowerState { machine } => value(power(provider)?.state(&machine).await?),
-        Verb::PowerSet { machine, power: wanted } => value(power(provider)?.set(&machine, wanted).await?),
-        Verb::PowerKill { machine } => value(power(provider)?.kill(&machine).await?),
-        Verb::Preflight { machines } => value(provider.preflight(&machines).await),
-        Verb::FindImage { release } => value(images(provider)?.find(&release).await?),
-        Verb::Unknown => Err(Failure::new(FailureClass::Unsupported, "the verb is not known")),
+async fn perform(provider: &impl Provider, method: Method) -> Result<Value, Failure> {
+    match method {
+        Method::Observe => value(WireObservation::from(provider.observe().await)),
+        Method::Ensure { request } => value(ensure(provider, *request).await?),
+        Method::Remove { path } => value(provider.remove(&path).await?),
+        Method::PowerState { machine } => value(power(provider)?.state(&machine).await?),
+        Method::PowerSet { machine, power: request } => value(power(provider)?.set(&machine, request).await?),
+        Method::PowerKill { machine } => value(power(provider)?.kill(&machine).await?),
+        Method::Preflight { machines } => value(provider.preflight(&machines).await),
+        Method::FindImage { release } => value(images(provider)?.find(&release).await?),
+        Method::Unknown => Err(Failure::new(FailureClass::Unsupported, "unknown method")),
     }
 }
 
-async fn ensure(provider: &impl Provider, wanted: WireWanted) -> Result<crate::Ensured, Failure> {
-    let Some(wanted) = wanted.read() else {
-        let text = "the resource has properties that this version of the provider does not know";
-        return Err(Failure::new(FailureClass::Unsupported, text).with_hint("bring the provider up to date"));
+async fn ensure(
+    provider: &impl Provider,
+    request: WireEnsureRequest,
+) -> Result<crate::EnsureResponse, Failure> {
+    let Some(request) = request.into_request() else {
+        let text = "the resource has properties that this version of the provider does not support";
+        return Err(Failure::new(FailureClass::Unsupported, text).with_hint("upgrade the provider"));
     };
-    provider.ensure(&wanted).await
+    provider.ensure(&request).await
 }
 
-fn power(provider: &impl Provider) -> Result<&dyn Power, Failure> {
-    let none = || Failure::new(FailureClass::Unsupported, "this place has no power control");
+fn power(provider: &impl Provider) -> Result<&dyn PowerControl, Failure> {
+    let none = || Failure::new(FailureClass::Unsupported, "this provider does not support power control");
     provider.power().ok_or_else(none)
 }
 
-fn images(provider: &impl Provider) -> Result<&dyn Images, Failure> {
-    let none = || Failure::new(FailureClass::Unsupported, "this place has no images to look up");
+fn images(provider: &impl Provider) -> Result<&dyn ImageLookup, Failure> {
+    let none = || Failure::new(FailureClass::Unsupported, "this provider does not support image lookup");
     provider.images().ok_or_else(none)
 }
 
-fn value(answer: impl Serialize) -> Result<Value, Failure> {
-    serde_json::to_value(answer).map_err(|error| invalid(format!("the answer cannot be written: {error}")))
+fn value(response: impl Serialize) -> Result<Value, Failure> {
+    serde_json::to_value(response)
+        .map_err(|error| invalid(format!("failed to serialize the response: {error}")))
 }

@@ -1,4 +1,4 @@
-//! A provider in Rust as an executable of its own. It is this very program, started again with another task.
+//! Tests a Rust provider as a separate executable. The test binary re-executes itself as the provider.
 
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
@@ -7,27 +7,27 @@ use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath};
 use castrum_model::settings::SettingProblem;
 use castrum_provider::{
-    Abilities, About, Deadlines, Ensured, Executable, Failure, FailureClass, Hello, Observation,
-    ProcessProvider, Provider, Removed, Validation, ValidationRequest, Wanted,
+    CallTimeouts, Capabilities, EnsureRequest, EnsureResponse, Executable, Failure, FailureClass, Hello,
+    Observation, ProcessProvider, Provider, ProviderMetadata, RemoveOutcome, Validation, ValidationRequest,
 };
 
-/// Set for the program that is to be the provider.
-const TASK: &str = "CASTRUM_TEST_IS_PROVIDER";
-const KEPT_BACK: &str = "CASTRUM_KEYRING_PASSPHRASE";
+/// When this environment variable is set, the test binary acts as the provider.
+const PROVIDER_MODE_VAR: &str = "CASTRUM_TEST_IS_PROVIDER";
+const PASSPHRASE_VAR: &str = "CASTRUM_KEYRING_PASSPHRASE";
 
-/// A place in which there is nothing.
+/// A provider with no resources.
 struct Empty;
 
 #[async_trait]
 impl Provider for Empty {
-    fn abilities(&self) -> Abilities {
+    fn capabilities(&self) -> Capabilities {
         let kinds = vec![ResourceKind::Network];
-        Abilities {
+        Capabilities {
             provider: "empty".to_owned(),
             kinds,
-            boot_data: false,
+            user_data: false,
             power: false,
-            ..Abilities::default()
+            ..Capabilities::default()
         }
     }
 
@@ -35,38 +35,41 @@ impl Provider for Empty {
         Observation::default()
     }
 
-    async fn ensure(&self, _: &Wanted) -> Result<Ensured, Failure> {
+    async fn ensure(&self, _: &EnsureRequest) -> Result<EnsureResponse, Failure> {
         tokio::time::sleep(Duration::from_mins(10)).await;
-        Err(Failure::new(FailureClass::Exhausted, "there is no room"))
+        Err(Failure::new(FailureClass::Exhausted, "no capacity"))
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
-        // What a provider in this state may know of the installer's environment.
-        let told = std::env::var_os(KEPT_BACK).is_some();
-        assert!(path.name != "panic", "the provider has a fault");
-        if told {
-            Err(Failure::new(FailureClass::Denied, "it was told too much"))
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+        // The provider must not inherit the keyring passphrase.
+        let inherited = std::env::var_os(PASSPHRASE_VAR).is_some();
+        assert!(path.name != "panic", "deliberate panic in the provider");
+        if inherited {
+            Err(Failure::new(FailureClass::Denied, "the provider inherited the keyring passphrase"))
         } else {
-            Ok(Removed::Absent)
+            Ok(RemoveOutcome::Absent)
         }
     }
 }
 
 fn main() -> ExitCode {
-    if std::env::var_os(TASK).is_some() {
-        let about = About { name: "empty", version: "3", validate: reject_every_setting };
+    if std::env::var_os(PROVIDER_MODE_VAR).is_some() {
+        let about = ProviderMetadata { name: "empty", version: "3", validate: reject_every_setting };
         return castrum_provider::run(about, async |_: Hello| Ok(Empty));
     }
     let tests: [(&str, fn()); 5] = [
-        ("a_program_serves_and_ends", a_program_serves_and_ends),
-        ("a_program_that_is_being_written_is_waited_for", a_program_that_is_being_written_is_waited_for),
-        ("the_end_of_the_input_is_the_end_of_the_program", the_end_of_the_input_is_the_end_of_the_program),
+        ("executable_serves_calls_and_shuts_down", executable_serves_calls_and_shuts_down),
+        ("start_waits_for_a_busy_executable", start_waits_for_a_busy_executable),
+        ("provider_exits_at_end_of_input", provider_exits_at_end_of_input),
         ("settings_are_validated_by_the_executable", settings_are_validated_by_the_executable),
-        ("what_opens_the_keyring_is_kept_back", what_opens_the_keyring_is_kept_back),
+        (
+            "provider_does_not_inherit_the_keyring_passphrase",
+            provider_does_not_inherit_the_keyring_passphrase,
+        ),
     ];
-    let wanted: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
+    let filters: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
     for (name, test) in tests {
-        if wanted.is_empty() || wanted.iter().any(|word| name.contains(word.as_str())) {
+        if filters.is_empty() || filters.iter().any(|word| name.contains(word.as_str())) {
             test();
             println!("test {name} ... ok");
         }
@@ -82,14 +85,15 @@ fn run<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime").block_on(work)
 }
 
-/// A script that starts this program as a provider, since an executable is given no arguments.
-fn provider(folder: &tempfile::TempDir) -> Executable {
+/// Writes a wrapper script that starts this binary in provider mode, because providers receive no arguments.
+fn provider(dir: &tempfile::TempDir) -> Executable {
     use std::os::unix::fs::PermissionsExt as _;
-    let path = folder.path().join("castrum-provider-empty");
-    let program = std::env::current_exe().expect("this program");
-    std::fs::write(&path, format!("#!/bin/sh\n{TASK}=1 exec '{}'\n", program.display())).expect("written");
+    let path = dir.path().join("castrum-provider-empty");
+    let binary = std::env::current_exe().expect("this program");
+    std::fs::write(&path, format!("#!/bin/sh\n{PROVIDER_MODE_VAR}=1 exec '{}'\n", binary.display()))
+        .expect("written");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("executable");
-    Executable::all(&[folder.path().to_owned()]).remove("empty").expect("it is found")
+    Executable::all(&[dir.path().to_owned()]).remove("empty").expect("it is found")
 }
 
 fn reject_every_setting(request: &ValidationRequest) -> Validation {
@@ -98,58 +102,62 @@ fn reject_every_setting(request: &ValidationRequest) -> Validation {
 }
 
 fn settings_are_validated_by_the_executable() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let settings = [("bastion".to_owned(), "jump".into())].into();
     let request = ValidationRequest { settings, zones: vec!["a".to_owned(), "b".to_owned()] };
-    let validation = run(castrum_provider::validate(&provider(&folder), &hello().site, &request));
+    let validation = run(castrum_provider::validate(&provider(&dir), &hello().site, &request));
     assert_eq!(validation, Ok(reject_every_setting(&request)));
 }
 
-fn a_program_serves_and_ends() {
+fn executable_serves_calls_and_shuts_down() {
     run(async {
-        let folder = tempfile::tempdir().expect("a folder");
-        let provider = ProcessProvider::start(provider(&folder), hello(), Deadlines::default()).await;
+        let dir = tempfile::tempdir().expect("a directory");
+        let provider = ProcessProvider::start(provider(&dir), hello(), CallTimeouts::default()).await;
         let provider = provider.unwrap_or_else(|failure| panic!("{failure}"));
-        assert_eq!((provider.version(), provider.abilities()), ("3", Empty.abilities()));
-        assert!(provider.observe().await.blind.is_empty());
+        assert_eq!((provider.version(), provider.capabilities()), ("3", Empty.capabilities()));
+        assert!(provider.observe().await.unobserved.is_empty());
         let path: ResourcePath = "here/network/nodes".parse().expect("a path");
-        assert_eq!(provider.remove(&path).await, Ok(Removed::Absent));
+        assert_eq!(provider.remove(&path).await, Ok(RemoveOutcome::Absent));
         let faulty = ResourcePath { name: "panic".to_owned(), ..path.clone() };
         let failure = provider.remove(&faulty).await.expect_err("it panics");
         assert_eq!(failure.class, FailureClass::Invalid);
-        assert_eq!(provider.remove(&path).await, Ok(Removed::Absent), "one panic is not the end");
+        assert_eq!(
+            provider.remove(&path).await,
+            Ok(RemoveOutcome::Absent),
+            "the provider survives a panic in one call"
+        );
         provider.shutdown().await;
     });
 }
 
-fn a_program_that_is_being_written_is_waited_for() {
+fn start_waits_for_a_busy_executable() {
     run(async {
-        let folder = tempfile::tempdir().expect("a folder");
-        let executable = provider(&folder);
-        let path = folder.path().join("castrum-provider-empty");
+        let dir = tempfile::tempdir().expect("a directory");
+        let executable = provider(&dir);
+        let path = dir.path().join("castrum-provider-empty");
         let busy = std::fs::OpenOptions::new().append(true).open(path).expect("a program");
         let began = Instant::now();
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(300));
             drop(busy);
         });
-        let started = ProcessProvider::start(executable, hello(), Deadlines::default()).await;
+        let started = ProcessProvider::start(executable, hello(), CallTimeouts::default()).await;
         started.unwrap_or_else(|failure| panic!("{failure}")).shutdown().await;
-        assert!(began.elapsed() >= Duration::from_millis(250), "it was not busy");
+        assert!(began.elapsed() >= Duration::from_millis(250), "the executable was not busy");
     });
 }
 
-fn the_end_of_the_input_is_the_end_of_the_program() {
+fn provider_exits_at_end_of_input() {
     use std::io::Write as _;
-    let program = std::env::current_exe().expect("this program");
+    let binary = std::env::current_exe().expect("this program");
     for (input, code) in [
         ("", 0),
-        ("{\"say\":\"hello\",\"contract\":1,\"cluster\":\"070707070707\",\"site\":\"here\"}\n", 0),
+        ("{\"type\":\"hello\",\"contract\":1,\"cluster\":\"070707070707\",\"site\":\"here\"}\n", 0),
         ("no greeting\n", 1),
-        ("{\"say\":\"hello\",\"contract\":2,\"cluster\":\"070707070707\",\"site\":\"here\"}\n", 1),
+        ("{\"type\":\"hello\",\"contract\":2,\"cluster\":\"070707070707\",\"site\":\"here\"}\n", 1),
     ] {
-        let mut child = Command::new(&program)
-            .env(TASK, "1")
+        let mut child = Command::new(&binary)
+            .env(PROVIDER_MODE_VAR, "1")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -165,7 +173,7 @@ fn the_end_of_the_input_is_the_end_of_the_program() {
             }
             if began.elapsed() > Duration::from_mins(1) {
                 child.kill().expect("killed");
-                panic!("it does not end after {input:?}");
+                panic!("the provider did not exit after {input:?}");
             }
             std::thread::sleep(Duration::from_millis(5));
         };
@@ -173,17 +181,17 @@ fn the_end_of_the_input_is_the_end_of_the_program() {
     }
 }
 
-fn what_opens_the_keyring_is_kept_back() {
-    let program = std::env::current_exe().expect("this program");
-    // With the passphrase in its environment this program serves as before.
-    if std::env::var_os(KEPT_BACK).is_none() {
-        let again = Command::new(program)
-            .args(["what_opens_the_keyring_is_kept_back"])
-            .env(KEPT_BACK, "secret")
+fn provider_does_not_inherit_the_keyring_passphrase() {
+    let binary = std::env::current_exe().expect("this program");
+    // Run this test again with the passphrase set. The provider fails if it inherits the variable.
+    if std::env::var_os(PASSPHRASE_VAR).is_none() {
+        let again = Command::new(binary)
+            .args(["provider_does_not_inherit_the_keyring_passphrase"])
+            .env(PASSPHRASE_VAR, "secret")
             .status()
             .expect("started");
         assert!(again.success());
         return;
     }
-    a_program_serves_and_ends();
+    executable_serves_calls_and_shuts_down();
 }

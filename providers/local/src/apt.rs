@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use crate::error::LocalError;
 
-/// What mmdebstrap needs to know of this machine's apt.
+/// The host's apt configuration that `mmdebstrap` needs.
 #[derive(Debug)]
 pub(crate) struct Sources {
     /// One-line sources (`deb [...] URI SUITE COMPONENT`). They may hold credentials, so they go through a pipe.
@@ -22,12 +22,12 @@ struct Index {
     suite: String,
     component: String,
     signed_by: Option<String>,
-    /// The file and stanza it was declared in.
+    /// The file and stanza that declare the source.
     entry: String,
 }
 
 /// The sources of `suite` (with its updates and security suites).
-pub(crate) fn of_this_machine(suite: &str) -> Result<Sources, LocalError> {
+pub(crate) fn host_sources(suite: &str) -> Result<Sources, LocalError> {
     let targets = output("apt-get", &["indextargets", "Created-By: Packages"])?;
     let mut lines: Vec<String> = parse_targets(&targets)
         .into_iter()
@@ -38,18 +38,18 @@ pub(crate) fn of_this_machine(suite: &str) -> Result<Sources, LocalError> {
     lines.dedup();
     if lines.is_empty() {
         return Err(LocalError::Invalid {
-            what: format!("apt on this machine has no source for Debian `{suite}`"),
+            message: format!("apt on this host has no source for Debian `{suite}`"),
             hint: format!(
-                "add a `deb` source for `{suite}` below /etc/apt/sources.list.d, or choose this machine's own release"
+                "add a `deb` source for `{suite}` in /etc/apt/sources.list.d, or use this host's own release"
             ),
         });
     }
     let dump = output("apt-config", &["dump"])?;
-    Ok(Sources { lines: lines.join("\n") + "\n", options: keep_options(&dump) })
+    Ok(Sources { lines: lines.join("\n") + "\n", options: network_options(&dump) })
 }
 
-/// The code name of this machine's own release.
-pub(crate) fn own_suite() -> Result<String, LocalError> {
+/// The code name of the host's Debian release.
+pub(crate) fn host_suite() -> Result<String, LocalError> {
     let path = Path::new("/etc/os-release");
     let text = fs::read_to_string(path).map_err(LocalError::file("read", path))?;
     let name = text
@@ -57,14 +57,14 @@ pub(crate) fn own_suite() -> Result<String, LocalError> {
         .find_map(|line| line.strip_prefix("VERSION_CODENAME="))
         .map(|name| name.trim_matches('"'));
     name.map(str::to_owned).ok_or_else(|| LocalError::Host {
-        what: "this machine does not tell its Debian release".to_owned(),
-        remedy: "name a release in the blueprint, as in `debian-12`".to_owned(),
+        message: "failed to determine this host's Debian release".to_owned(),
+        hint: "name a release in the blueprint, as in `debian-12`".to_owned(),
     })
 }
 
-fn belongs_to(seen: &str, suite: &str) -> bool {
-    let seen = seen.split('/').next().unwrap_or(seen);
-    seen.strip_prefix(suite).is_some_and(|rest| matches!(rest, "" | "-updates" | "-security"))
+fn belongs_to(actual: &str, suite: &str) -> bool {
+    let actual = actual.split('/').next().unwrap_or(actual);
+    actual.strip_prefix(suite).is_some_and(|rest| matches!(rest, "" | "-updates" | "-security"))
 }
 
 fn parse_targets(text: &str) -> Vec<Index> {
@@ -93,7 +93,7 @@ fn line(index: Index, declared: impl Fn(&str) -> Option<String>) -> String {
     format!("deb {options}{} {} {}", index.repo, index.suite, index.component)
 }
 
-/// The keyring that the source `FILE:NUMBER` is declared with, for an apt that does not list it.
+/// Reads the keyring from the declaration of the source `FILE:NUMBER`, for apt versions that do not list it.
 fn declared_keyring(entry: &str) -> Option<String> {
     let (file, number) = entry.rsplit_once(':')?;
     let text = fs::read_to_string(file).ok()?;
@@ -113,11 +113,11 @@ fn keyring_in(text: &str, number: usize, stanzas: bool) -> Option<String> {
     stanza.iter().find_map(|line| line.strip_prefix("Signed-By:")).map(|value| value.trim().to_owned())
 }
 
-fn keep_options(dump: &str) -> String {
-    const KEPT: [&str; 5] =
+fn network_options(dump: &str) -> String {
+    const PREFIXES: [&str; 5] =
         ["Acquire::http", "Acquire::https", "Acquire::Check", "Acquire::Retries", "Acquire::ForceIPv"];
-    let kept = |line: &&str| KEPT.iter().any(|prefix| line.starts_with(prefix));
-    dump.lines().filter(kept).fold(String::new(), |text, line| text + line + "\n")
+    let is_relevant = |line: &&str| PREFIXES.iter().any(|prefix| line.starts_with(prefix));
+    dump.lines().filter(is_relevant).fold(String::new(), |text, line| text + line + "\n")
 }
 
 fn output(program: &str, args: &[&str]) -> Result<String, LocalError> {
@@ -128,8 +128,8 @@ fn output(program: &str, args: &[&str]) -> Result<String, LocalError> {
         .output()
         .map_err(|source| LocalError::Spawn { program: program.to_owned(), source })?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(LocalError::Command { program: format!("{program} {}", args.join(" ")), output: said });
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(LocalError::Command { program: format!("{program} {}", args.join(" ")), output: stderr });
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -145,7 +145,7 @@ mod tests {
         Component: stable\nRelease: bookworm-pgdg\nRepo-URI: http://other.invalid/\nSourcesentry: /x/o.list:1\n";
 
     #[test]
-    fn the_suite_with_updates_and_security_is_taken_and_nothing_else() {
+    fn only_the_suite_and_its_updates_and_security_sources_are_selected() {
         let lines: Vec<String> = parse_targets(TARGETS)
             .into_iter()
             .filter(|index| belongs_to(&index.suite, "bookworm"))
@@ -176,6 +176,6 @@ mod tests {
     fn proxies_are_kept_and_hooks_are_not() {
         let dump =
             "Acquire::http::Proxy \"http://p:1\";\nDPkg::Post-Invoke:: \"rm x\";\nAcquire::Retries \"3\";\n";
-        assert_eq!(keep_options(dump), "Acquire::http::Proxy \"http://p:1\";\nAcquire::Retries \"3\";\n");
+        assert_eq!(network_options(dump), "Acquire::http::Proxy \"http://p:1\";\nAcquire::Retries \"3\";\n");
     }
 }

@@ -1,4 +1,4 @@
-//! One cgroup (v2) per node: it names the node's processes, freezes them, and kills all of them at once.
+//! One cgroup (v2) per node, used to list, freeze and kill the node's processes.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,12 +9,12 @@ use castrum_model::names::{ClusterId, ResourcePath, SiteName};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::error::LocalError;
-use crate::process::{Process, timespec, wait_end};
+use crate::process::{Process, timespec, wait_for_exit};
 
-/// How long the kernel may take to freeze, kill or forget a node's processes.
-const SETTLE: Duration = Duration::from_secs(30);
+/// How long the kernel may take to freeze or kill a node's processes, or to release the cgroup.
+const CGROUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The cgroup of one node. The folder need not exist.
+/// The cgroup of one node. Its directory may not exist yet.
 #[derive(Debug, Clone)]
 pub(crate) struct Cgroup {
     mount: PathBuf,
@@ -33,25 +33,25 @@ impl Cgroup {
         &self.dir
     }
 
-    /// Makes the folder, handing down the controllers that this machine has for v2.
+    /// Creates the cgroup and enables the host's v2 controllers in its ancestors.
     pub(crate) fn create(&self) -> Result<(), LocalError> {
         for attempt in 0.. {
             match fs::create_dir_all(&self.dir) {
                 Ok(()) => break,
-                // Another cluster's removal may take an empty parent away under us.
+                // A concurrent removal of another cluster may delete an empty parent.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && attempt < 100 => {}
                 Err(error) => return Err(LocalError::file("create", &self.dir)(error)),
             }
         }
         let mut parent = self.mount.clone();
         for part in self.dir.strip_prefix(&self.mount).unwrap_or(Path::new("")).components() {
-            hand_down_controllers(&parent);
+            enable_controllers(&parent);
             parent.push(part);
         }
         Ok(())
     }
 
-    /// All live processes in it and below it.
+    /// All live processes in this cgroup and its descendants.
     pub(crate) fn processes(&self) -> Vec<Process> {
         processes_below(&self.dir)
     }
@@ -61,11 +61,11 @@ impl Cgroup {
         self.processes().into_iter().find(|process| process.is_namespace_init())
     }
 
-    /// Whether `process` is in it or below it.
-    pub(crate) fn holds(&self, process: Process) -> bool {
+    /// Whether `process` is in this cgroup or a descendant.
+    pub(crate) fn contains(&self, process: Process) -> bool {
         let ours = self.dir.strip_prefix(&self.mount).unwrap_or(&self.dir);
-        let seen = read(Path::new(&format!("/proc/{}/cgroup", process.pid)));
-        let theirs = seen.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+        let text = read(Path::new(&format!("/proc/{}/cgroup", process.pid)));
+        let theirs = text.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
         Path::new(theirs).starts_with(ours)
     }
 
@@ -73,7 +73,7 @@ impl Cgroup {
         read(&self.dir.join("cgroup.freeze")).trim() == "1"
     }
 
-    /// Freezes or thaws every process, and waits until it is so.
+    /// Freezes or thaws every process and waits for completion.
     pub(crate) fn freeze(&self, frozen: bool) -> Result<(), LocalError> {
         let (word, event) = if frozen { ("1", "frozen 1") } else { ("0", "frozen 0") };
         self.write("cgroup.freeze", word)?;
@@ -88,25 +88,25 @@ impl Cgroup {
         let init = self.init().and_then(Process::open);
         self.write("cgroup.kill", "1")?;
         self.wait_event("populated 0")?;
-        // A dying PID 1 leaves its cgroup before it has buried everybody else.
+        // An exiting PID 1 leaves its cgroup before it has reaped all other processes.
         if let Some(init) = init {
-            wait_end(&init, SETTLE);
+            wait_for_exit(&init, CGROUP_TIMEOUT);
         }
         Ok(())
     }
 
-    /// Waits until no process is left in it.
+    /// Waits until the cgroup has no processes.
     pub(crate) fn wait_empty(&self) -> Result<(), LocalError> {
         self.wait_event("populated 0")
     }
 
-    /// Removes the empty folder, what the node made below it, and parents that are empty now.
+    /// Removes the empty cgroup, its descendants, and any parents that become empty.
     pub(crate) fn remove(&self) -> Result<(), LocalError> {
-        let deadline = Instant::now() + SETTLE;
+        let deadline = Instant::now() + CGROUP_TIMEOUT;
         loop {
             match remove_tree(&self.dir) {
                 Ok(()) => break,
-                // The kernel lets go of an emptied cgroup a moment after its last process.
+                // The cgroup stays busy (`EBUSY`) briefly after its last process exits.
                 Err(error) if error.raw_os_error() == Some(16) && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -126,21 +126,22 @@ impl Cgroup {
         fs::write(&file, word).map_err(LocalError::file("write", &file))
     }
 
-    /// The kernel tells of changes in `cgroup.events`, so nobody needs to poll by the clock.
+    /// Waits until `cgroup.events` contains `line`. The kernel signals changes to the file through `poll`.
     fn wait_event(&self, line: &str) -> Result<(), LocalError> {
         let path = self.dir.join("cgroup.events");
-        let deadline = Instant::now() + SETTLE;
+        let deadline = Instant::now() + CGROUP_TIMEOUT;
         loop {
             let Ok(events) = File::open(&path) else { return Ok(()) };
-            if read(&path).lines().any(|seen| seen == line) {
+            if read(&path).lines().any(|text| text == line) {
                 return Ok(());
             }
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                let what = format!("cgroup `{}` did not reach `{line}` in {SETTLE:?}", self.dir.display());
-                return Err(LocalError::NotReady { what });
+                let message =
+                    format!("cgroup `{}` did not reach `{line}` in {CGROUP_TIMEOUT:?}", self.dir.display());
+                return Err(LocalError::NotReady { message });
             }
-            // A change between the reading and the wait is caught by the short limit.
+            // The short timeout covers a change between the read and the `poll`.
             let limit = left.min(Duration::from_millis(50));
             let _ = poll(&mut [PollFd::new(&events, PollFlags::PRI)], Some(&timespec(limit)));
         }
@@ -150,10 +151,10 @@ impl Cgroup {
 /// The names of the nodes of `site` that have a cgroup.
 pub(crate) fn nodes_with_cgroup(cluster: &ClusterId, site: &SiteName) -> Result<Vec<String>, LocalError> {
     let dir = site_dir(&mount_point()?, cluster, site);
-    Ok(subfolders(&dir).into_iter().filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned())).collect())
+    Ok(subdirs(&dir).into_iter().filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned())).collect())
 }
 
-/// The folder of everything that belongs to `cluster`.
+/// The parent cgroup of all of the nodes of `cluster`.
 pub(crate) fn cluster_dir(cluster: &ClusterId) -> Result<PathBuf, LocalError> {
     Ok(mount_point()?.join("castrum").join(cluster.as_str()))
 }
@@ -162,19 +163,19 @@ pub(crate) fn cluster_dir(cluster: &ClusterId) -> Result<PathBuf, LocalError> {
 pub(crate) fn processes_below(dir: &Path) -> Vec<Process> {
     let mut found: Vec<Process> =
         read(&dir.join("cgroup.procs")).lines().filter_map(|pid| Process::of(pid.parse().ok()?)).collect();
-    for child in subfolders(dir) {
+    for child in subdirs(dir) {
         found.extend(processes_below(&child));
     }
     found
 }
 
-/// Where cgroup v2 is mounted: alone, or beside v1 on hybrid machines.
+/// The cgroup v2 mount point, on unified and on hybrid hosts.
 pub(crate) fn mount_point() -> Result<PathBuf, LocalError> {
     let path = Path::new("/proc/self/mountinfo");
     let mounts = fs::read_to_string(path).map_err(LocalError::file("read", path))?;
     find_mount(&mounts).ok_or_else(|| LocalError::Host {
-        what: "cgroup v2 is not mounted".to_owned(),
-        remedy: "run `mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified`"
+        message: "cgroup v2 is not mounted".to_owned(),
+        hint: "run `mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified`"
             .to_owned(),
     })
 }
@@ -191,19 +192,19 @@ fn site_dir(mount: &Path, cluster: &ClusterId, site: &SiteName) -> PathBuf {
     mount.join("castrum").join(cluster.as_str()).join(site.as_str())
 }
 
-fn hand_down_controllers(dir: &Path) {
+fn enable_controllers(dir: &Path) {
     for controller in read(&dir.join("cgroup.controllers")).split_ascii_whitespace() {
         if ["cpu", "cpuset", "io", "memory", "pids"].contains(&controller)
             && let Err(error) = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"))
         {
-            // Nodes run without; only limits inside them are not enforced then.
-            tracing::debug!(dir = %dir.display(), controller, %error, "a cgroup controller is not handed down");
+            // Nodes still run, but resource limits inside them are not enforced.
+            tracing::debug!(dir = %dir.display(), controller, %error, "failed to enable a cgroup controller");
         }
     }
 }
 
 fn remove_tree(dir: &Path) -> io::Result<()> {
-    for child in subfolders(dir) {
+    for child in subdirs(dir) {
         remove_tree(&child)?;
     }
     match fs::remove_dir(dir) {
@@ -212,7 +213,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn subfolders(dir: &Path) -> Vec<PathBuf> {
+fn subdirs(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     entries
         .flatten()

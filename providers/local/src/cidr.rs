@@ -24,7 +24,7 @@ fn capacity(prefix: u8) -> u32 {
 }
 
 /// Whether `range` has an address for each of `nodes`.
-pub(crate) fn holds(range: Ipv4Net, nodes: u32) -> bool {
+pub(crate) fn has_capacity(range: Ipv4Net, nodes: u32) -> bool {
     range.prefix_len() <= 24 && capacity(range.prefix_len()) >= nodes
 }
 
@@ -71,21 +71,21 @@ mod tests {
         {
             let derived = candidate("seed", nodes, 0);
             assert_eq!(derived.prefix_len(), prefix, "{nodes} nodes");
-            assert!(holds(derived, nodes), "{nodes} nodes in {derived}");
+            assert!(has_capacity(derived, nodes), "{nodes} nodes in {derived}");
             assert!(node_addresses(derived).count() >= nodes as usize, "{nodes} nodes in {derived}");
             assert!(overlap(derived, range("10.0.0.0/8")), "{derived}");
         }
     }
 
     #[test]
-    fn the_choice_is_stable_and_moves_on() {
+    fn candidate_range_is_deterministic_and_varies_by_attempt() {
         assert_eq!(candidate("a", 5, 0), candidate("a", 5, 0));
         assert_ne!(candidate("a", 5, 0), candidate("a", 5, 1));
         assert_ne!(candidate("a", 5, 0), candidate("b", 5, 0));
     }
 
     #[test]
-    fn overlap_is_seen_both_ways() {
+    fn range_overlap_is_symmetric() {
         assert!(overlap(range("10.1.2.0/24"), range("10.1.0.0/16")));
         assert!(overlap(range("10.1.0.0/16"), range("10.1.2.7")));
         assert!(!overlap(range("10.1.2.0/24"), range("10.1.3.0/24")));

@@ -1,4 +1,4 @@
-//! What can fail here, and which class of failure each is to the caller.
+//! Errors of the `local` provider and their failure classes.
 
 use std::fmt::Write as _;
 use std::io;
@@ -6,35 +6,35 @@ use std::path::{Path, PathBuf};
 
 use castrum_provider::{Failure, FailureClass};
 
-/// A failed operation on this machine.
+/// A failed operation on the host.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LocalError {
-    #[error("cannot {action} `{}`", path.display())]
+    #[error("failed to {action} `{}`", path.display())]
     File { action: &'static str, path: PathBuf, source: io::Error },
-    #[error("cannot run `{program}`")]
+    #[error("failed to run `{program}`")]
     Spawn { program: String, source: io::Error },
     #[error("`{program}` failed: {output}")]
     Command { program: String, output: String },
-    #[error("cannot understand `{}`", path.display())]
+    #[error("failed to parse `{}`", path.display())]
     Parse { path: PathBuf, source: serde_json::Error },
     #[error("the node did not start: {reason}")]
     Launch { reason: String },
-    #[error("{what} belongs to somebody else")]
-    NotOurs { what: String },
-    #[error("{what}")]
-    Invalid { what: String, hint: String },
-    #[error("{what}")]
-    NotReady { what: String },
-    #[error("provider `local` makes no {kind}")]
+    #[error("{subject} does not belong to this cluster")]
+    NotOwned { subject: String },
+    #[error("{message}")]
+    Invalid { message: String, hint: String },
+    #[error("{message}")]
+    NotReady { message: String },
+    #[error("provider `local` does not support resources of kind {kind}")]
     Unsupported { kind: castrum_model::names::ResourceKind },
-    #[error("{what}")]
-    Exhausted { what: String, hint: String },
-    #[error("{what}")]
-    Host { what: String, remedy: String },
+    #[error("{message}")]
+    Exhausted { message: String, hint: String },
+    #[error("{message}")]
+    Host { message: String, hint: String },
 }
 
 impl LocalError {
-    /// For `map_err`: a file operation that failed.
+    /// Returns a `map_err` adapter for a failed file operation.
     pub(crate) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::File { action, path: path.to_owned(), source }
     }
@@ -48,7 +48,7 @@ impl LocalError {
                 _ => FailureClass::Transient,
             },
             Self::Command { .. } | Self::Launch { .. } => FailureClass::Transient,
-            Self::NotOurs { .. } => FailureClass::NotOurs,
+            Self::NotOwned { .. } => FailureClass::NotOwned,
             Self::Parse { .. } | Self::Invalid { .. } => FailureClass::Invalid,
             Self::NotReady { .. } => FailureClass::NotReady,
             Self::Exhausted { .. } => FailureClass::Exhausted,
@@ -59,7 +59,7 @@ impl LocalError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Invalid { hint, .. } | Self::Exhausted { hint, .. } => Some(hint.clone()),
-            Self::Host { remedy, .. } => Some(remedy.clone()),
+            Self::Host { hint: fix, .. } => Some(fix.clone()),
             Self::Parse { path, .. } => {
                 Some(format!("if the file is damaged, move `{}` away and apply again", path.display()))
             }

@@ -1,10 +1,10 @@
 #!/bin/sh
-# Turns a fresh minimal Debian into a node image. Run by mmdebstrap with the root folder as the only argument.
+# Turns a minimal Debian into a node image. mmdebstrap runs this script with the root directory as its only argument.
 set -eu
 root=$1
 
-# Boot data is the seed folder; modules that need a cloud, an archive or a console have nothing to do in a node. Each stage
-# is a start of Python, which takes longer than its work: what `config` would do is done first in `final`.
+# User data comes from the NoCloud seed directory. Modules that need a cloud, a package archive or a console are
+# omitted. Each stage pays for a Python startup, so the modules of the `config` stage run at the start of `final`.
 cat > "$root/etc/cloud/cloud.cfg.d/90_castrum.cfg" <<'CFG'
 datasource_list: [NoCloud, None]
 cloud_init_modules:
@@ -35,18 +35,18 @@ cloud_final_modules:
  - final-message
  - power-state-change
 CFG
-# From 24.3 on all stages are one process, which waits for each.
+# Since cloud-init 24.3, one process runs all stages and waits for each, so the stage must stay enabled.
 [ -e "$root/lib/systemd/system/cloud-init-main.service" ] || ln -s /dev/null "$root/etc/systemd/system/cloud-config.service"
 
-# No generator decides whether cloud-init runs: systemd gives generators 90 s, in which it counts the time that a node is paused,
-# and one that was paused for longer as it began would never read its boot data. The others find nothing here, at every reload.
+# Enable cloud-init without its generator. systemd's 90 s generator timeout includes time that the node is paused, so a
+# node paused during boot might never read its user data. The other generators only slow down each reload.
 ln -s /lib/systemd/system/cloud-init.target "$root/etc/systemd/system/multi-user.target.wants/"
 mkdir -p "$root/etc/systemd/system-generators"
 for generator in cloud-init systemd-getty systemd-gpt-auto systemd-sysv; do
     ln -s /dev/null "$root/etc/systemd/system-generators/$generator-generator"
 done
 
-# Nobody advertises routes on the nodes' bridge; waiting for it costs twelve seconds at every boot.
+# The bridge has no IPv6 router advertisements, and waiting for one adds twelve seconds to every boot.
 dropin="$root/etc/systemd/network/10-cloud-init-eth0.network.d"
 mkdir -p "$dropin"
 printf '[Network]\nIPv6AcceptRA=no\nLinkLocalAddressing=no\n' > "$dropin/no-ra.conf"
@@ -61,13 +61,13 @@ done
 mkdir -p "$root/etc/systemd/journald.conf.d"
 printf '[Journal]\nSystemMaxUse=64M\nRuntimeMaxUse=64M\n' > "$root/etc/systemd/journald.conf.d/size.conf"
 
-# A node names its own peers; until something serves names, a query fails at once and does not wait.
+# Nodes need no DNS server. With a loopback resolver, queries fail immediately instead of timing out.
 rm -f "$root/etc/resolv.conf"
 echo 'nameserver 127.0.0.1' > "$root/etc/resolv.conf"
 : > "$root/etc/fstab"
 echo localhost > "$root/etc/hostname"
 
-# What must be every node's own, and what told of the machine that built it.
+# Remove per-node identity and traces of the build machine.
 rm -f "$root"/etc/ssh/ssh_host_* "$root/var/lib/dbus/machine-id"
 : > "$root/etc/machine-id"
 rm -rf "$root"/var/lib/cloud/* "$root"/var/log/* "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/*

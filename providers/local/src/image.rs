@@ -1,7 +1,7 @@
-//! The node image: a root folder built once per recipe by mmdebstrap, and named by the recipe's digest.
+//! The node image: a root file system that `mmdebstrap` builds once per recipe, named by the recipe's digest.
 //!
-//! A build happens in a folder of its own that is renamed when it is whole, under a lock, so that builders beside each
-//! other build once, and a killed builder leaves only a folder that the next one clears.
+//! A build holds a lock and works in a temporary directory, which is renamed on completion. Concurrent
+//! builders therefore build once, and a killed builder leaves only a directory that the next build clears.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use castrum_model::names::{Digest, ResourcePath};
-use castrum_provider::{Change, ImageSpec, Removed, Wanted};
+use castrum_provider::{Change, EnsureRequest, ImageSpec, RemoveOutcome};
 use serde::Serialize;
 
 use crate::LocalOptions;
 use crate::apt::{self, Sources};
 use crate::error::LocalError;
-use crate::store::{DirLock, Made, PRIVATE, Record, Store, write_file};
+use crate::store::{DirLock, PRIVATE, Record, ResourceDetails, Store, write_file};
 
-/// Run inside the new root; part of the recipe, so that another script makes another image.
+/// Runs inside the new root. It is part of the recipe, so changing it produces a new image.
 const SETUP: &str = include_str!("image-setup.sh");
 
 const PACKAGES: [&str; 11] = [
@@ -34,20 +34,20 @@ const PACKAGES: [&str; 11] = [
     "systemd-sysv",
 ];
 
-/// Without these in it, a root folder is not a node.
+/// Files that a root file system needs to boot as a node.
 const NEEDED: [&str; 4] = ["sbin/init", "usr/bin/cloud-init", "usr/sbin/sshd", "usr/sbin/ip"];
 
-/// How the documentation and translations of packages are left out.
-const LEFT_OUT: [&str; 4] =
+/// Documentation and translations, which are excluded from the image.
+const EXCLUDED_PATHS: [&str; 4] =
     ["/usr/share/man/*", "/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/info/*"];
 
-/// Everything that decides what an image holds.
+/// All inputs that determine an image's content.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Recipe {
     suite: String,
     architecture: &'static str,
     packages: &'static [&'static str],
-    left_out: &'static [&'static str],
+    excluded_paths: &'static [&'static str],
     setup: &'static str,
 }
 
@@ -57,17 +57,17 @@ impl Recipe {
         let suite = match spec.release.as_str() {
             "debian-12" => "bookworm".to_owned(),
             "debian-13" => "trixie".to_owned(),
-            "host" => apt::own_suite()?,
+            "host" => apt::host_suite()?,
             other => {
-                let what = format!("provider `local` makes no image of release `{other}`");
+                let message = format!("provider `local` does not support release `{other}`");
                 return Err(LocalError::Invalid {
-                    what,
+                    message,
                     hint: "use `debian-12`, `debian-13` or `host`".to_owned(),
                 });
             }
         };
         let architecture = std::env::consts::ARCH;
-        Ok(Self { suite, architecture, packages: &PACKAGES, left_out: &LEFT_OUT, setup: SETUP })
+        Ok(Self { suite, architecture, packages: &PACKAGES, excluded_paths: &EXCLUDED_PATHS, setup: SETUP })
     }
 
     /// The name of the image.
@@ -76,12 +76,12 @@ impl Recipe {
     }
 }
 
-/// The root folder of the image `digest`, whether it exists or not.
+/// The root file system path of the image `digest`, which may not exist yet.
 pub(crate) fn rootfs(cache: &Path, digest: &Digest) -> PathBuf {
     cache.join(digest.as_str()).join("rootfs")
 }
 
-/// Builds the image unless it is there already; whether it had to.
+/// Builds the image unless it is cached. Returns whether it was built.
 pub(crate) fn ensure(cache: &Path, recipe: &Recipe) -> Result<bool, LocalError> {
     let digest = recipe.digest();
     let done = cache.join(digest.as_str());
@@ -102,8 +102,8 @@ pub(crate) fn ensure(cache: &Path, recipe: &Recipe) -> Result<bool, LocalError> 
     tracing::info!(suite = recipe.suite, %digest, "building the node image");
     build(&work, &tree.join("rootfs"), recipe)?;
     write_contents(&tree)?;
-    let folder = File::open(&tree).map_err(LocalError::file("open", &tree))?;
-    rustix::fs::syncfs(&folder).map_err(|errno| LocalError::file("write out", &tree)(errno.into()))?;
+    let dir = File::open(&tree).map_err(LocalError::file("open", &tree))?;
+    rustix::fs::syncfs(&dir).map_err(|errno| LocalError::file("sync", &tree)(errno.into()))?;
     fs::rename(&tree, &done).map_err(LocalError::file("rename", &tree))?;
     for file in ["setup.sh", "options"] {
         let _ = fs::remove_file(work.join(file));
@@ -112,28 +112,29 @@ pub(crate) fn ensure(cache: &Path, recipe: &Recipe) -> Result<bool, LocalError> 
     Ok(true)
 }
 
-/// Makes the image resource: the shared image itself, and the record that this cluster uses it.
+/// Ensures an image resource: the shared image, and the record that this cluster uses it.
 pub(crate) fn ensure_resource(
     store: &Store,
     options: &LocalOptions,
-    wanted: &Wanted,
+    request: &EnsureRequest,
     spec: &ImageSpec,
 ) -> Result<(Change, Record), LocalError> {
     let recipe = Recipe::of(spec)?;
-    let _lock = DirLock::acquire(&store.dir(&wanted.path)?)?;
-    let old = store.read(&wanted.path)?;
+    let _lock = DirLock::acquire(&store.dir(&request.path)?)?;
+    let old = store.read(&request.path)?;
     let mut record = Record {
         cluster: store.cluster.clone(),
-        path: wanted.path.clone(),
-        spec: wanted.spec.clone(),
+        path: request.path.clone(),
+        spec: request.spec.clone(),
         created_at: old.as_ref().map_or_else(castrum_provider::now, |old| old.created_at),
         complete: true,
-        made: Made::Image { digest: recipe.digest() },
+        details: ResourceDetails::Image { digest: recipe.digest() },
     };
     if old.as_ref() == Some(&record) && !ensure(&options.image_cache, &recipe)? {
         return Ok((Change::Unchanged, record));
     }
-    // An image takes minutes: whoever is killed meanwhile leaves something that can be found and removed.
+    // A build takes minutes, so write the record first. If the process is killed, the resource can still be
+    // found and removed.
     record.complete = false;
     store.write(&record)?;
     ensure(&options.image_cache, &recipe)?;
@@ -142,16 +143,16 @@ pub(crate) fn ensure_resource(
     Ok((if old.is_some() { Change::Changed } else { Change::Created }, record))
 }
 
-/// Forgets that this cluster uses the image; the image itself stays for other clusters.
-pub(crate) fn remove_resource(store: &Store, path: &ResourcePath) -> Result<Removed, LocalError> {
-    let Some(lock) = DirLock::existing(&store.dir(path)?)? else { return Ok(Removed::Absent) };
+/// Removes this cluster's record of the image. The cached image stays for other clusters.
+pub(crate) fn remove_resource(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome, LocalError> {
+    let Some(lock) = DirLock::existing(&store.dir(path)?)? else { return Ok(RemoveOutcome::Absent) };
     store.read(path)?;
     store.erase(path, lock)?;
-    Ok(Removed::Removed)
+    Ok(RemoveOutcome::Removed)
 }
 
 fn build(work: &Path, root: &Path, recipe: &Recipe) -> Result<(), LocalError> {
-    let sources = apt::of_this_machine(&recipe.suite)?;
+    let sources = apt::host_sources(&recipe.suite)?;
     let setup = work.join("setup.sh");
     let options = work.join("options");
     write_file(&setup, recipe.setup, 0o755)?;
@@ -162,12 +163,13 @@ fn build(work: &Path, root: &Path, recipe: &Recipe) -> Result<(), LocalError> {
         None => Ok(()),
         Some(file) => Err(LocalError::Command {
             program: "mmdebstrap".to_owned(),
-            output: format!("made no `/{file}`"),
+            output: format!("the image has no `/{file}`"),
         }),
     }
 }
 
-/// mmdebstrap in a pid namespace that ends with us, so that a killed builder leaves no process and no mount.
+/// Runs `mmdebstrap` in a pid namespace that dies with this process, so that a killed build leaves no
+/// processes or mounts.
 fn command(recipe: &Recipe, setup: &Path, options: &Path, root: &Path) -> Command {
     let mut command = Command::new("setpriv");
     command.args([
@@ -184,7 +186,7 @@ fn command(recipe: &Recipe, setup: &Path, options: &Path, root: &Path) -> Comman
     command.arg(format!("--include={}", recipe.packages.join(",")));
     command.args(["--aptopt=APT::Install-Recommends \"false\"", "--aptopt=Acquire::Languages \"none\""]);
     command.arg(format!("--aptopt={}", options.display()));
-    command.args(recipe.left_out.iter().map(|path| format!("--dpkgopt=path-exclude={path}")));
+    command.args(recipe.excluded_paths.iter().map(|path| format!("--dpkgopt=path-exclude={path}")));
     command.arg("--dpkgopt=force-unsafe-io");
     command.arg(format!("--customize-hook={}", setup.display()));
     command.arg(&recipe.suite).arg(root).arg("-");
@@ -201,21 +203,21 @@ fn run(mut command: Command, sources: &Sources) -> Result<(), LocalError> {
         .spawn()
         .map_err(spawn_failed)?;
     let written = child.stdin.take().map(|mut stdin| stdin.write_all(sources.lines.as_bytes()));
-    let mut said = Vec::new();
+    let mut stderr_text = Vec::new();
     if let Some(mut stderr) = child.stderr.take() {
-        stderr.read_to_end(&mut said).map_err(spawn_failed)?;
+        stderr.read_to_end(&mut stderr_text).map_err(spawn_failed)?;
     }
     let status = child.wait().map_err(spawn_failed)?;
     if status.success() && matches!(written, Some(Ok(()))) {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&said);
-    let lines: Vec<&str> = said.lines().filter(|line| !line.trim().is_empty()).collect();
+    let stderr_text = String::from_utf8_lossy(&stderr_text);
+    let lines: Vec<&str> = stderr_text.lines().filter(|line| !line.trim().is_empty()).collect();
     let output = lines[lines.len().saturating_sub(6)..].join("; ");
     Err(LocalError::Command { program: "mmdebstrap".to_owned(), output })
 }
 
-/// Notes beside the root folder which packages it holds in which version.
+/// Writes the image's package versions to a file next to its root file system.
 fn write_contents(tree: &Path) -> Result<(), LocalError> {
     let root = tree.join("rootfs");
     let output = Command::new("dpkg-query")
@@ -233,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_release_is_another_image() {
+    fn image_digest_depends_on_the_release() {
         let digest = |release: &str| Recipe::of(&ImageSpec { release: release.to_owned() }).unwrap().digest();
         assert_eq!(digest("debian-12"), digest("debian-12"));
         assert_ne!(digest("debian-12"), digest("debian-13"));

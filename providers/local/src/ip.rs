@@ -1,4 +1,4 @@
-//! Links, addresses and routes of this machine through `ip` (iproute2), in batches and in JSON.
+//! Manages the host's links, addresses and routes through `ip` (iproute2), using batch mode and JSON output.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -13,12 +13,12 @@ use serde::de::DeserializeOwned;
 use crate::cidr;
 use crate::error::LocalError;
 
-/// A link of this machine. `ip -j link` tells its alias, and only `ip -j address` its addresses.
+/// A network link on the host. The alias comes from `ip -j link`, and the addresses from `ip -j address`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Link {
     #[serde(default)]
     pub ifname: String,
-    /// Carries our labels.
+    /// Holds the ownership labels.
     #[serde(default)]
     pub ifalias: Option<String>,
     #[serde(default)]
@@ -51,7 +51,7 @@ impl Link {
         })
     }
 
-    /// The resource that its labels name, if they are `cluster`'s.
+    /// The resource named by the link's labels, if the link belongs to `cluster`.
     pub(crate) fn resource_of(&self, cluster: &ClusterId) -> Option<ResourcePath> {
         let mut labels = self.ifalias.as_deref()?.split(' ').filter_map(|label| label.split_once('='));
         if labels.next()? != (CLUSTER_LABEL, cluster.as_str()) {
@@ -62,7 +62,7 @@ impl Link {
     }
 }
 
-/// What a link of ours carries as its alias.
+/// The link alias that encodes the ownership labels.
 pub(crate) fn alias(cluster: &ClusterId, path: &ResourcePath) -> String {
     format!("{CLUSTER_LABEL}={cluster} {RESOURCE_LABEL}={path}")
 }
@@ -84,14 +84,14 @@ pub(crate) fn link(name: &str) -> Result<Option<Link>, LocalError> {
     Ok(links()?.into_iter().find(|link| link.ifname == name))
 }
 
-/// The IPv4 ranges that this machine routes, but for the default route and those of the link `except`.
+/// The IPv4 ranges that the host routes, excluding the default route and routes of the link `except`.
 pub(crate) fn routed_ranges(except: &str) -> Result<Vec<Ipv4Net>, LocalError> {
     let routes: Vec<Route> = json(&["-j", "-4", "route", "show", "table", "all"])?;
     let ours = |route: &Route| route.dev.as_deref() == Some(except);
     Ok(routes.iter().filter(|route| !ours(route)).filter_map(|route| cidr::parse(&route.dst)).collect())
 }
 
-/// Runs several commands in one go; all or an error.
+/// Runs several commands in one `ip` process, stopping at the first error.
 pub(crate) fn batch(commands: &[String]) -> Result<(), LocalError> {
     let mut child = Command::new("ip")
         .args(["-batch", "-"])
@@ -107,15 +107,15 @@ pub(crate) fn batch(commands: &[String]) -> Result<(), LocalError> {
     if output.status.success() && matches!(written, Some(Ok(()))) {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    Err(LocalError::Command { program: "ip -batch".to_owned(), output: said })
+    let stderr_text = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    Err(LocalError::Command { program: "ip -batch".to_owned(), output: stderr_text })
 }
 
-/// Removes the link `name`; whether it was there.
+/// Deletes the link `name`. Returns whether it existed.
 pub(crate) fn delete(name: &str) -> Result<bool, LocalError> {
     match batch(&[format!("link delete dev {name}")]) {
         Ok(()) => Ok(true),
-        // It may have gone by itself meanwhile: a node's cable goes with the node.
+        // The link may have vanished already, because a veth pair is deleted with its node.
         Err(error) => link(name)?.map_or(Ok(false), |_| Err(error)),
     }
 }
@@ -123,8 +123,8 @@ pub(crate) fn delete(name: &str) -> Result<bool, LocalError> {
 fn json<T: DeserializeOwned>(args: &[&str]) -> Result<T, LocalError> {
     let output = Command::new("ip").args(args).stdin(Stdio::null()).output().map_err(spawn_failed)?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(LocalError::Command { program: format!("ip {}", args.join(" ")), output: said });
+        let stderr_text = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(LocalError::Command { program: format!("ip {}", args.join(" ")), output: stderr_text });
     }
     serde_json::from_slice(&output.stdout)
         .map_err(|source| LocalError::Parse { path: format!("ip {}", args.join(" ")).into(), source })

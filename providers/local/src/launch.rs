@@ -1,14 +1,14 @@
-//! Starting a node: the launcher program is run in two stages, and told and heard over pipes.
+//! Starts a node by running the launcher binary in two stages, controlled over pipes.
 //!
-//! ```text
-//! us ──spec──▶ outer: joins the cgroup, makes the namespaces
-//!    ◀─ready── outer: its network namespace exists, by its pid
-//!    ── ip ──  the cable is put into it
-//!    ──go────▶ outer ──spec──▶ inner, PID 1: mounts, drops capabilities, becomes /sbin/init
-//!    ◀─started or failed── and end of file at the very moment of the exec
-//! ```
+//! 1. The provider sends the spec. The outer stage joins the cgroup, creates the namespaces and reports
+//!    `ready` with its pid.
+//! 2. The provider moves a veth interface into the new network namespace and sends `go`.
+//! 3. The outer stage starts the inner stage as PID 1, which mounts the root, drops capabilities and executes
+//!    `/sbin/init`.
+//! 4. The stages report `started` or `failed`, and the pipe closes at the `exec`.
 //!
-//! If we die before `go`, outer reads end of file and ends; after it, the node lives on without us.
+//! If the provider dies before `go`, the outer stage reads end of file and exits. After `go`, the node runs
+//! independently.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use crate::error::LocalError;
 use crate::process::Process;
 
-/// The first argument that makes the launcher program a node's init.
+/// The first argument that makes the launcher binary act as a node's init.
 pub(crate) const INIT_ARGUMENT: &str = "castrum-local-node-init";
 
-/// Everything that a node's init needs to know.
+/// The configuration of a node's init stages.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct NodeSpec {
     pub hostname: String,
@@ -30,18 +30,18 @@ pub(crate) struct NodeSpec {
     pub lower: PathBuf,
     pub upper: PathBuf,
     pub work: PathBuf,
-    /// Where the root is put together; seen only inside the node's own mount namespace.
+    /// The mount point of the overlay root, visible only in the node's mount namespace.
     pub root: PathBuf,
-    /// Real folders: source on this machine, absolute place in the node.
+    /// Bind mounts, as pairs of a host directory and an absolute path in the node.
     pub binds: Vec<(PathBuf, PathBuf)>,
-    /// Where the pid of the node's PID 1 is noted.
-    pub init_note: PathBuf,
+    /// The file that records the pid of the node's PID 1.
+    pub pid_file: PathBuf,
 }
 
-/// What the stages tell us, one JSON text a line.
+/// A status message from an init stage, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Told {
+pub(crate) enum InitReport {
     Ready { pid: i32 },
     Started { init: Process },
     Failed { reason: String },
@@ -63,66 +63,66 @@ pub(crate) fn launch(
         .stderr(Stdio::null())
         .spawn()
         .map_err(spawn_failed)?;
-    let told = converse(&mut child, spec, connect);
-    // Closes its end, so that a stage that waits for `go` ends.
+    let report = run_handshake(&mut child, spec, connect);
+    // Close the pipe so that a stage that is waiting for `go` exits.
     drop(child.stdin.take());
     child.wait().map_err(spawn_failed)?;
-    told
+    report
 }
 
-fn converse(
+fn run_handshake(
     child: &mut Child,
     spec: &NodeSpec,
     connect: impl FnOnce(i32) -> Result<(), LocalError>,
 ) -> Result<Process, LocalError> {
     let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
-        return Err(LocalError::Launch { reason: "it has no pipes".to_owned() });
+        return Err(LocalError::Launch { reason: "the launcher has no pipes".to_owned() });
     };
     let mut stdout = BufReader::new(stdout);
     let text = serde_json::to_string(spec).expect("a node spec is plain data");
-    say(&mut stdin, &text)?;
-    match hear(&mut stdout)? {
-        Some(Told::Ready { pid }) => connect(pid)?,
+    send_line(&mut stdin, &text)?;
+    match read_report(&mut stdout)? {
+        Some(InitReport::Ready { pid }) => connect(pid)?,
         other => return Err(unexpected(other)),
     }
-    say(&mut stdin, "go")?;
+    send_line(&mut stdin, "go")?;
     let mut init = None;
-    while let Some(told) = hear(&mut stdout)? {
-        match told {
-            Told::Started { init: process } => init = Some(process),
+    while let Some(report) = read_report(&mut stdout)? {
+        match report {
+            InitReport::Started { init: process } => init = Some(process),
             other => return Err(unexpected(Some(other))),
         }
     }
     init.ok_or_else(|| unexpected(None))
 }
 
-fn say(stdin: &mut impl Write, line: &str) -> Result<(), LocalError> {
+fn send_line(stdin: &mut impl Write, line: &str) -> Result<(), LocalError> {
     let sent =
         stdin.write_all(line.as_bytes()).and_then(|()| stdin.write_all(b"\n")).and_then(|()| stdin.flush());
-    sent.map_err(|error| LocalError::Launch { reason: format!("its launcher does not listen ({error})") })
+    sent.map_err(|error| LocalError::Launch { reason: format!("failed to write to the launcher ({error})") })
 }
 
-fn hear(stdout: &mut BufReader<ChildStdout>) -> Result<Option<Told>, LocalError> {
+fn read_report(stdout: &mut BufReader<ChildStdout>) -> Result<Option<InitReport>, LocalError> {
     let mut line = String::new();
     let read =
         stdout.read_line(&mut line).map_err(|error| LocalError::Launch { reason: error.to_string() })?;
     if read == 0 {
         return Ok(None);
     }
-    let told = serde_json::from_str(&line);
-    told.map(Some).map_err(|_| LocalError::Launch {
+    let report = serde_json::from_str(&line);
+    report.map(Some).map_err(|_| LocalError::Launch {
         reason: format!(
-            "the launcher said `{}`; does its `main` call `maybe_run_node_init` first?",
+            "the launcher printed `{}`; its `main` must call `maybe_run_node_init` first",
             line.trim()
         ),
     })
 }
 
-fn unexpected(told: Option<Told>) -> LocalError {
-    let reason = match told {
-        Some(Told::Failed { reason }) => reason,
-        Some(other) => format!("its launcher said {other:?} out of turn"),
-        None => "its launcher ended early".to_owned(),
+fn unexpected(report: Option<InitReport>) -> LocalError {
+    let reason = match report {
+        Some(InitReport::Failed { reason }) => reason,
+        Some(other) => format!("the launcher sent the unexpected message {other:?}"),
+        None => "the process that starts the machine exited without a result".to_owned(),
     };
     LocalError::Launch { reason }
 }

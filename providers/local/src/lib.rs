@@ -1,13 +1,14 @@
-//! Nodes as real Debian userlands in namespaces of this machine.
+//! Runs nodes as full Debian systems in Linux namespaces on this host.
 //!
-//! A node is what a cloud machine is to everybody above: systemd as PID 1, cloud-init reading a `NoCloud` seed, sshd on
-//! a private address. It is made of an overlay on one shared image, a cgroup and namespaces that live exactly as long
-//! as the node's PID 1: mounts, network namespace and cable vanish with it, so that nothing of a dead node can be
-//! forgotten. A launcher of our own rather than systemd-nspawn: it needs no systemd on this host, gives every node its
-//! own cgroup and sysfs, and starts in milliseconds.
+//! A node behaves like a cloud machine: systemd is PID 1, cloud-init reads a `NoCloud` seed, and sshd listens
+//! on a private address. It consists of an overlay on a shared image, a cgroup and namespaces. Its mounts,
+//! network namespace and veth pair vanish with its PID 1, so they cannot leak.
 //!
-//! What exists is told by the machine itself: records below the state folder (written before anything is made), link
-//! aliases and cgroups, all named from the cluster id and the resource path.
+//! The crate has its own launcher instead of `systemd-nspawn`, because the launcher needs no systemd on the
+//! host, gives every node its own cgroup and sysfs, and starts in milliseconds.
+//!
+//! Resources are discovered from the host: records in the state directory (written before anything is
+//! created), link aliases and cgroups. All names derive from the cluster id and the resource path.
 
 mod apt;
 mod cgroup;
@@ -34,7 +35,7 @@ use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{Validation, ValidationRequest};
 pub use init::maybe_run_node_init;
 pub use observe::leftovers;
-pub use provider::Local;
+pub use provider::LocalProvider;
 
 /// Checks the settings of a `local` site. The only setting is `cidr`.
 pub fn validate(request: &ValidationRequest) -> Validation {
@@ -43,14 +44,14 @@ pub fn validate(request: &ValidationRequest) -> Validation {
     Validation { problems, default_pool: Some("10.0.0.0/8".to_owned()) }
 }
 
-/// Where this provider keeps things on this machine, and what it launches nodes with.
+/// The provider's directories on the host and its launcher binary.
 #[derive(Debug, Clone)]
 pub struct LocalOptions {
-    /// The folder of all records and node disks; one folder per cluster below it.
+    /// The directory for records and node disks, with one subdirectory per cluster.
     pub state_root: PathBuf,
-    /// The folder of built images, shared by all clusters.
+    /// The directory for built images, shared by all clusters.
     pub image_cache: PathBuf,
-    /// A program whose `main` calls [`maybe_run_node_init`] first; by default the running program itself.
+    /// A binary whose `main` calls [`maybe_run_node_init`] first. Defaults to the running binary.
     pub launcher: PathBuf,
 }
 

@@ -1,4 +1,4 @@
-//! Machines: their disks, seeds, cables and cgroups, and what makes, starts and removes them.
+//! Creates, starts and removes machines, with their disks, seeds, veth pairs and cgroups.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
-use castrum_provider::{Change, MachineSpec, Removed, ResourceSpec, Wanted, now};
+use castrum_provider::{Change, EnsureRequest, MachineSpec, RemoveOutcome, ResourceSpec, now};
 use ipnet::Ipv4Net;
 
 use crate::cgroup::Cgroup;
@@ -14,62 +14,63 @@ use crate::error::LocalError;
 use crate::image::{self, Recipe};
 use crate::launch::{NodeSpec, launch};
 use crate::network::link_name;
-use crate::store::{DirLock, MachineMade, Made, Record, Store};
+use crate::store::{DirLock, MachineDetails, Record, ResourceDetails, Store};
 use crate::{LocalOptions, cidr, ip, power, preflight, seed};
 
-/// Container engines keep their data below it; an overlay cannot carry theirs, so it is a real folder.
+/// Container engines store data here. Their overlays cannot be nested in the node's overlay, so this is a
+/// bind mount.
 const DATA: &str = "/var/lib/castrum";
 
-/// Makes the machine and starts it, or finds it so.
+/// Creates the machine if needed and starts it.
 pub(crate) fn ensure(
     store: &Store,
     options: &LocalOptions,
-    wanted: &Wanted,
+    request: &EnsureRequest,
     spec: &MachineSpec,
 ) -> Result<(Change, Record), LocalError> {
-    let lock = DirLock::acquire(&store.dir(&wanted.path)?)?;
-    let old = store.read(&wanted.path)?;
+    let lock = DirLock::acquire(&store.dir(&request.path)?)?;
+    let old = store.read(&request.path)?;
     if let Some(old) = &old {
-        refuse_what_cannot_change(old, wanted)?;
+        reject_image_change(old, request)?;
         if old.complete {
-            return settle(store, options, wanted, old.clone());
+            return update_and_start(store, options, request, old.clone());
         }
     }
     let record = match old {
         Some(old) => old,
-        None => match announce(store, wanted, spec) {
+        None => match write_initial_record(store, request, spec) {
             Ok(record) => record,
             Err(error) => {
-                // Nothing was made but the locked folder.
-                store.erase(&wanted.path, lock)?;
+                // Only the locked directory was created so far.
+                store.erase(&request.path, lock)?;
                 return Err(error);
             }
         },
     };
-    let record = make(store, wanted, record, spec)?;
+    let record = create_disk(store, request, record, spec)?;
     start(store, options, &record)?;
     Ok((Change::Created, record))
 }
 
 /// Removes the machine with everything that belongs to it.
-pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<Removed, LocalError> {
+pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome, LocalError> {
     let lock = DirLock::existing(&store.dir(path)?)?;
     let known = store.read(path)?.is_some();
     if !known && lock.is_some() {
-        refuse_unannounced(&store.dir(path)?)?;
+        reject_unrecorded_content(&store.dir(path)?)?;
     }
     let stray = Cgroup::of(&store.cluster, path)?.dir().exists();
-    take_apart(store, path)?;
+    tear_down(store, path)?;
     let Some(lock) = lock else {
-        return Ok(if stray { Removed::Removed } else { Removed::Absent });
+        return Ok(if stray { RemoveOutcome::Removed } else { RemoveOutcome::Absent });
     };
     store.erase(path, lock)?;
-    Ok(Removed::Removed)
+    Ok(RemoveOutcome::Removed)
 }
 
-/// Starts a machine that is off; one that runs is left alone.
+/// Starts a stopped machine. Does nothing if it is running.
 pub(crate) fn start(store: &Store, options: &LocalOptions, record: &Record) -> Result<(), LocalError> {
-    let Made::Machine(made) = &record.made else { return Err(not_a_machine(&record.path)) };
+    let ResourceDetails::Machine(details) = &record.details else { return Err(not_a_machine(&record.path)) };
     let cgroup = Cgroup::of(&store.cluster, &record.path)?;
     let dir = store.dir(&record.path)?;
     if power::init(&cgroup, &dir).is_some() {
@@ -81,30 +82,30 @@ pub(crate) fn start(store: &Store, options: &LocalOptions, record: &Record) -> R
     if cgroup.is_frozen() {
         cgroup.freeze(false)?;
     }
-    ip::delete(&made.cable)?;
-    let spec = node_spec(store, options, record, made, &cgroup)?;
-    let started = launch(&options.launcher, &spec, |pid| plug_in(store, record, made, pid));
+    ip::delete(&details.veth)?;
+    let spec = node_spec(store, options, record, details, &cgroup)?;
+    let started = launch(&options.launcher, &spec, |pid| create_veth(store, record, details, pid));
     if started.is_err() {
         cgroup.kill()?;
-        ip::delete(&made.cable)?;
+        ip::delete(&details.veth)?;
     }
     started.map(|_| ())
 }
 
-/// That `path` is no machine, as an error.
+/// The error for a `path` that is not a machine.
 pub(crate) fn not_a_machine(path: &ResourcePath) -> LocalError {
-    LocalError::Invalid { what: format!("`{path}` is not a machine"), hint: "name a machine".to_owned() }
+    LocalError::Invalid { message: format!("`{path}` is not a machine"), hint: "name a machine".to_owned() }
 }
 
-fn settle(
+fn update_and_start(
     store: &Store,
     options: &LocalOptions,
-    wanted: &Wanted,
+    request: &EnsureRequest,
     mut record: Record,
 ) -> Result<(Change, Record), LocalError> {
     let mut change = Change::Unchanged;
-    if record.spec != wanted.spec {
-        record.spec = wanted.spec.clone();
+    if record.spec != request.spec {
+        record.spec = request.spec.clone();
         store.write(&record)?;
         change = Change::Changed;
     }
@@ -116,49 +117,53 @@ fn settle(
     Ok((change, record))
 }
 
-fn refuse_what_cannot_change(old: &Record, wanted: &Wanted) -> Result<(), LocalError> {
+fn reject_image_change(old: &Record, request: &EnsureRequest) -> Result<(), LocalError> {
     let image = |spec: &ResourceSpec| match spec {
         ResourceSpec::Machine(machine) => machine.image.clone(),
         _ => None,
     };
-    if image(&old.spec) != image(&wanted.spec) {
-        let what = format!("machine `{}` cannot be given another image", old.path);
-        return Err(LocalError::Invalid { what, hint: "replace the machine".to_owned() });
+    if image(&old.spec) != image(&request.spec) {
+        let message = format!("the image of machine `{}` cannot be changed", old.path);
+        return Err(LocalError::Invalid { message, hint: "replace the machine".to_owned() });
     }
     Ok(())
 }
 
-/// A folder without a record may hold nothing that we would have made.
-fn refuse_unannounced(dir: &Path) -> Result<(), LocalError> {
+/// Fails if a directory without a record has content, which this provider then did not create.
+fn reject_unrecorded_content(dir: &Path) -> Result<(), LocalError> {
     let entries = fs::read_dir(dir).map_err(LocalError::file("list", dir))?;
     if entries.flatten().any(|entry| entry.file_name() != "record.new") {
-        return Err(LocalError::NotOurs {
-            what: format!("folder `{}`, which has no record,", dir.display()),
+        return Err(LocalError::NotOwned {
+            subject: format!("directory `{}`, which has no record,", dir.display()),
         });
     }
     Ok(())
 }
 
-/// Settles every name and address of the machine and writes them down, before anything is made.
-fn announce(store: &Store, wanted: &Wanted, spec: &MachineSpec) -> Result<Record, LocalError> {
+/// Allocates the machine's names and address and writes its record, before anything is created.
+fn write_initial_record(
+    store: &Store,
+    request: &EnsureRequest,
+    spec: &MachineSpec,
+) -> Result<Record, LocalError> {
     // Two machines must not take the same address.
     let _choosing = DirLock::acquire(&store.site_dir())?;
     let image = image_of(store, spec)?;
     let (bridge, range) = network_of(store)?;
-    let address = free_address(store, &wanted.path, range)?;
+    let address = free_address(store, &request.path, range)?;
     let created_at = now();
-    let seed = format!("{}\0{}\0{}", store.cluster, wanted.path, created_at.0);
+    let seed = format!("{}\0{}\0{}", store.cluster, request.path, created_at.0);
     let record = Record {
         cluster: store.cluster.clone(),
-        path: wanted.path.clone(),
-        spec: wanted.spec.clone(),
+        path: request.path.clone(),
+        spec: request.spec.clone(),
         created_at,
         complete: false,
-        made: Made::Machine(MachineMade {
+        details: ResourceDetails::Machine(MachineDetails {
             image,
             bridge,
-            cable: link_name("cv-", &store.cluster, &wanted.path),
-            mac: mac_of(store, &wanted.path),
+            veth: link_name("cv-", &store.cluster, &request.path),
+            mac: mac_of(store, &request.path),
             address,
             prefix: range.prefix_len(),
             incarnation: format!("i-{}", Digest::of(seed.as_bytes()).short()),
@@ -170,19 +175,21 @@ fn announce(store: &Store, wanted: &Wanted, spec: &MachineSpec) -> Result<Record
 
 fn image_of(store: &Store, spec: &MachineSpec) -> Result<Digest, LocalError> {
     let images = store.records(ResourceKind::Image)?;
-    let wanted = |record: &&Record| spec.image.as_ref().is_none_or(|name| record.path.name == *name);
-    let found = images.iter().find(wanted).map(|record| &record.made);
+    let is_match = |record: &&Record| spec.image.as_ref().is_none_or(|name| record.path.name == *name);
+    let found = images.iter().find(is_match).map(|record| &record.details);
     match found {
-        Some(Made::Image { digest }) => Ok(digest.clone()),
-        _ => Err(LocalError::NotReady { what: format!("the image of node `{}` is not made yet", spec.node) }),
+        Some(ResourceDetails::Image { digest }) => Ok(digest.clone()),
+        _ => Err(LocalError::NotReady {
+            message: format!("the image of node `{}` is not built yet", spec.node),
+        }),
     }
 }
 
 fn network_of(store: &Store) -> Result<(String, Ipv4Net), LocalError> {
     let networks = store.records(ResourceKind::Network)?;
-    match networks.into_iter().next().map(|record| record.made) {
-        Some(Made::Network { bridge, range }) => Ok((bridge, range)),
-        _ => Err(LocalError::NotReady { what: format!("site `{}` has no network yet", store.site) }),
+    match networks.into_iter().next().map(|record| record.details) {
+        Some(ResourceDetails::Network { bridge, range }) => Ok((bridge, range)),
+        _ => Err(LocalError::NotReady { message: format!("site `{}` has no network yet", store.site) }),
     }
 }
 
@@ -191,14 +198,14 @@ fn free_address(store: &Store, path: &ResourcePath, range: Ipv4Net) -> Result<Ip
     let taken: Vec<Ipv4Addr> = machines
         .iter()
         .filter(|record| record.path != *path)
-        .filter_map(|record| match &record.made {
-            Made::Machine(made) => Some(made.address),
+        .filter_map(|record| match &record.details {
+            ResourceDetails::Machine(details) => Some(details.address),
             _ => None,
         })
         .collect();
     cidr::node_addresses(range).find(|address| !taken.contains(address)).ok_or_else(|| {
         LocalError::Exhausted {
-            what: format!("range {range} has no free address left"),
+            message: format!("range {range} has no free address left"),
             hint: "give the site a larger `cidr`".to_owned(),
         }
     })
@@ -211,38 +218,38 @@ fn mac_of(store: &Store, path: &ResourcePath) -> String {
     format!("02:{}", pairs.join(":"))
 }
 
-/// Makes the disk anew; what an interrupted call left of it is thrown away.
-fn make(
+/// Creates the machine's disk, discarding anything that an interrupted call left.
+fn create_disk(
     store: &Store,
-    wanted: &Wanted,
+    request: &EnsureRequest,
     mut record: Record,
     spec: &MachineSpec,
 ) -> Result<Record, LocalError> {
-    let Made::Machine(made) = &record.made else { return Err(not_a_machine(&record.path)) };
-    let Some(boot_data) = &wanted.boot_data else {
-        let what = format!("machine `{}` cannot be made without boot data", record.path);
-        return Err(LocalError::Invalid { what, hint: "plan again".to_owned() });
+    let ResourceDetails::Machine(details) = &record.details else { return Err(not_a_machine(&record.path)) };
+    let Some(user_data) = &request.user_data else {
+        let message = format!("cannot create machine `{}` without user data", record.path);
+        return Err(LocalError::Invalid { message, hint: "plan again".to_owned() });
     };
-    take_apart(store, &record.path)?;
+    tear_down(store, &record.path)?;
     store.clear(&record.path)?;
     let dir = store.dir(&record.path)?;
-    let disks = disk_folders(&dir, spec)?;
-    let seed_folder = Path::new("upper/var/lib/cloud/seed/nocloud");
-    let folders = ["root", "work", "data", "upper/var/lib/castrum", "upper/etc"].map(Path::new);
-    for folder in folders.into_iter().chain([seed_folder]) {
-        make_folders(&dir, folder)?;
+    let disks = disk_dirs(&dir, spec)?;
+    let seed_dir = Path::new("upper/var/lib/cloud/seed/nocloud");
+    let subdirs = ["root", "work", "data", "upper/var/lib/castrum", "upper/etc"].map(Path::new);
+    for subdir in subdirs.into_iter().chain([seed_dir]) {
+        create_dirs(&dir, subdir)?;
     }
     for (source, _) in disks {
-        make_folders(&dir, source.strip_prefix(&dir).unwrap_or(&source))?;
+        create_dirs(&dir, source.strip_prefix(&dir).unwrap_or(&source))?;
     }
-    seed::write(&dir.join("upper"), spec.node.as_str(), made, boot_data)?;
+    seed::write(&dir.join("upper"), spec.node.as_str(), details, user_data)?;
     record.complete = true;
     store.write(&record)?;
     Ok(record)
 }
 
-/// Makes folders that everybody in the node may pass, whatever our own umask.
-fn make_folders(dir: &Path, below: &Path) -> Result<(), LocalError> {
+/// Creates directories with mode 755, regardless of the umask.
+fn create_dirs(dir: &Path, below: &Path) -> Result<(), LocalError> {
     let mut path = dir.to_owned();
     for part in below.components() {
         path.push(part);
@@ -258,34 +265,38 @@ fn make_folders(dir: &Path, below: &Path) -> Result<(), LocalError> {
     Ok(())
 }
 
-/// The real folders that stand for the machine's further disks, with their places in the node.
-fn disk_folders(dir: &Path, spec: &MachineSpec) -> Result<Vec<(PathBuf, PathBuf)>, LocalError> {
-    let folder = |(number, disk): (usize, &castrum_model::resource::Disk)| {
-        let place = PathBuf::from(&disk.mount);
-        let plain = place.is_absolute() && place.components().all(|part| part.as_os_str() != "..");
+/// The host directories that back the machine's data disks, with their mount points in the node.
+fn disk_dirs(dir: &Path, spec: &MachineSpec) -> Result<Vec<(PathBuf, PathBuf)>, LocalError> {
+    let subdir = |(number, disk): (usize, &castrum_model::resource::Disk)| {
+        let mount_point = PathBuf::from(&disk.mount);
+        let plain =
+            mount_point.is_absolute() && mount_point.components().all(|part| part.as_os_str() != "..");
         if !plain {
-            let what = format!("a disk of node `{}` cannot be mounted at `{}`", spec.node, disk.mount);
-            return Err(LocalError::Invalid { what, hint: "use an absolute path without `..`".to_owned() });
+            let message = format!("a disk of node `{}` cannot be mounted at `{}`", spec.node, disk.mount);
+            return Err(LocalError::Invalid {
+                message,
+                hint: "use an absolute path without `..`".to_owned(),
+            });
         }
-        Ok((dir.join("disks").join(number.to_string()), place))
+        Ok((dir.join("disks").join(number.to_string()), mount_point))
     };
-    spec.disks.iter().enumerate().map(folder).collect()
+    spec.disks.iter().enumerate().map(subdir).collect()
 }
 
 fn node_spec(
     store: &Store,
     options: &LocalOptions,
     record: &Record,
-    made: &MachineMade,
+    details: &MachineDetails,
     cgroup: &Cgroup,
 ) -> Result<NodeSpec, LocalError> {
     let ResourceSpec::Machine(spec) = &record.spec else { return Err(not_a_machine(&record.path)) };
-    let lower = image_folder(store, options, made)?;
+    let lower = image_dir(store, options, details)?;
     let dir = store.dir(&record.path)?;
     let mut binds = vec![(dir.join("data"), PathBuf::from(DATA))];
-    binds.extend(disk_folders(&dir, spec)?);
+    binds.extend(disk_dirs(&dir, spec)?);
     for (source, _) in &binds {
-        make_folders(&dir, source.strip_prefix(&dir).unwrap_or(source))?;
+        create_dirs(&dir, source.strip_prefix(&dir).unwrap_or(source))?;
     }
     Ok(NodeSpec {
         hostname: spec.node.to_string(),
@@ -295,54 +306,59 @@ fn node_spec(
         work: dir.join("work"),
         root: dir.join("root"),
         binds,
-        init_note: dir.join("init.json"),
+        pid_file: dir.join("init.json"),
     })
 }
 
-/// The image's root folder, built again if somebody cleared the cache.
-fn image_folder(store: &Store, options: &LocalOptions, made: &MachineMade) -> Result<PathBuf, LocalError> {
-    let folder = image::rootfs(&options.image_cache, &made.image);
-    if folder.is_dir() {
-        return Ok(folder);
+/// The image's root file system, rebuilt if the cache was cleared.
+fn image_dir(store: &Store, options: &LocalOptions, details: &MachineDetails) -> Result<PathBuf, LocalError> {
+    let subdir = image::rootfs(&options.image_cache, &details.image);
+    if subdir.is_dir() {
+        return Ok(subdir);
     }
     for record in store.records(ResourceKind::Image)? {
-        if let (ResourceSpec::Image(spec), Made::Image { digest }) = (&record.spec, &record.made)
-            && *digest == made.image
+        if let (ResourceSpec::Image(spec), ResourceDetails::Image { digest }) =
+            (&record.spec, &record.details)
+            && *digest == details.image
             && Recipe::of(spec)?.digest() == *digest
         {
             image::ensure(&options.image_cache, &Recipe::of(spec)?)?;
-            return Ok(folder);
+            return Ok(subdir);
         }
     }
     Err(LocalError::Invalid {
-        what: format!("image {} is no longer in `{}`", made.image.short(), options.image_cache.display()),
+        message: format!(
+            "image {} is no longer in `{}`",
+            details.image.short(),
+            options.image_cache.display()
+        ),
         hint: "replace the machine".to_owned(),
     })
 }
 
-fn plug_in(store: &Store, record: &Record, made: &MachineMade, pid: i32) -> Result<(), LocalError> {
-    let (cable, bridge) = (&made.cable, &made.bridge);
+fn create_veth(store: &Store, record: &Record, details: &MachineDetails, pid: i32) -> Result<(), LocalError> {
+    let (veth, bridge) = (&details.veth, &details.bridge);
     let alias = ip::alias(&store.cluster, &record.path);
     ip::batch(&[
-        format!("link add {cable} type veth peer name eth0 address {} netns {pid}", made.mac),
-        format!("link set dev {cable} alias \"{alias}\""),
-        format!("link set dev {cable} addrgenmode none master {bridge} up"),
+        format!("link add {veth} type veth peer name eth0 address {} netns {pid}", details.mac),
+        format!("link set dev {veth} alias \"{alias}\""),
+        format!("link set dev {veth} addrgenmode none master {bridge} up"),
     ])
 }
 
-/// Ends the machine and takes away everything outside its folder. Works by derived names, so it needs no record.
-fn take_apart(store: &Store, path: &ResourcePath) -> Result<(), LocalError> {
+/// Kills the machine and removes its cgroup and veth pair. The names are derived, so no record is needed.
+fn tear_down(store: &Store, path: &ResourcePath) -> Result<(), LocalError> {
     let cgroup = Cgroup::of(&store.cluster, path)?;
     if cgroup.dir().exists() {
         cgroup.kill()?;
         cgroup.remove()?;
     }
-    let cable = link_name("cv-", &store.cluster, path);
-    match ip::link(&cable)? {
+    let veth = link_name("cv-", &store.cluster, path);
+    match ip::link(&veth)? {
         Some(link) if link.ifalias.is_some() && link.resource_of(&store.cluster).as_ref() != Some(path) => {
-            Err(LocalError::NotOurs { what: format!("link `{cable}`") })
+            Err(LocalError::NotOwned { subject: format!("link `{veth}`") })
         }
-        Some(_) => ip::delete(&cable).map(|_| ()),
+        Some(_) => ip::delete(&veth).map(|_| ()),
         None => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! What of a cluster exists on this machine, seen from the machine itself and not from memory.
+//! Discovers a cluster's resources from the state of the host.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,15 +6,15 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath};
-use castrum_provider::{Blind, MachineSeen, Observation, PowerState, ResourceSeen};
+use castrum_provider::{Observation, ObservedMachine, ObservedResource, PowerState, UnobservedSite};
 
 use crate::cgroup::{self, Cgroup};
 use crate::error::LocalError;
 use crate::ip::{self, Link};
-use crate::store::{Made, Record, Store, cluster_dir};
+use crate::store::{Record, ResourceDetails, Store, cluster_dir};
 use crate::{LocalOptions, image, network, power};
 
-/// The kinds that exist here.
+/// The resource kinds that this provider supports.
 pub(crate) const KINDS: [ResourceKind; 3] =
     [ResourceKind::Image, ResourceKind::Network, ResourceKind::Machine];
 
@@ -28,7 +28,7 @@ fn host_identity() -> String {
     format!("host {}", castrum_model::names::Digest::of(format!("castrum\0{id}").as_bytes()).short())
 }
 
-/// Everything of the site that is seen now.
+/// Lists all resources of the site.
 pub(crate) fn observe(store: &Store, options: &LocalOptions) -> Observation {
     let mut observation = Observation {
         identity: Some(host_identity()),
@@ -38,7 +38,7 @@ pub(crate) fn observe(store: &Store, options: &LocalOptions) -> Observation {
     let links = match ip::links() {
         Ok(links) => links,
         Err(error) => {
-            observation.blind.push(blind(store, Some(ResourceKind::Network), error));
+            observation.unobserved.push(unobserved(store, Some(ResourceKind::Network), error));
             return observation;
         }
     };
@@ -46,62 +46,64 @@ pub(crate) fn observe(store: &Store, options: &LocalOptions) -> Observation {
         let paths = match paths_of(store, kind, &links) {
             Ok(paths) => paths,
             Err(error) => {
-                observation.blind.push(blind(store, Some(kind), error));
+                observation.unobserved.push(unobserved(store, Some(kind), error));
                 continue;
             }
         };
         for path in paths {
-            match look(store, options, &path, &links) {
-                Ok(Some(seen)) => drop(observation.seen.insert(path, seen)),
+            match observe_resource(store, options, &path, &links) {
+                Ok(Some(resource)) => drop(observation.resources.insert(path, resource)),
                 Ok(None) => {}
-                Err(error) => observation.blind.push(blind(store, Some(kind), error)),
+                Err(error) => observation.unobserved.push(unobserved(store, Some(kind), error)),
             }
         }
     }
     observation
 }
 
-/// One resource as it is now, from its record.
-pub(crate) fn seen(
+/// The current status of the resource in `record`.
+pub(crate) fn status_of(
     store: &Store,
     options: &LocalOptions,
     record: &Record,
     links: &[Link],
-) -> Result<ResourceSeen, LocalError> {
-    let (id, whole, machine) = match &record.made {
-        Made::Image { digest } => {
+) -> Result<ObservedResource, LocalError> {
+    let (id, intact, machine) = match &record.details {
+        ResourceDetails::Image { digest } => {
             (digest.to_string(), image::rootfs(&options.image_cache, digest).is_dir(), None)
         }
-        Made::Network { bridge, .. } => (bridge.clone(), network::is_whole(store, record, links), None),
-        Made::Machine(made) => {
+        ResourceDetails::Network { bridge, .. } => {
+            (bridge.clone(), network::bridge_matches_record(store, record, links), None)
+        }
+        ResourceDetails::Machine(details) => {
             let cgroup = Cgroup::of(&store.cluster, &record.path)?;
-            let machine = MachineSeen {
-                address: Some(IpAddr::V4(made.address)),
+            let machine = ObservedMachine {
+                address: Some(IpAddr::V4(details.address)),
                 public_address: None,
                 power: power::state(&cgroup, &store.dir(&record.path)?),
                 created_at: record.created_at,
-                incarnation: made.incarnation.clone(),
+                incarnation: details.incarnation.clone(),
             };
-            (made.incarnation.clone(), true, Some(machine))
+            (details.incarnation.clone(), true, Some(machine))
         }
     };
-    let ready = whole && record.complete;
-    Ok(ResourceSeen {
+    let ready = intact && record.complete;
+    Ok(ObservedResource {
         path: record.path.clone(),
         id,
         spec: Some(record.spec.digest()),
         ready,
-        note: (!ready).then(|| "it is not made in whole; ensuring it again completes it".to_owned()),
+        note: (!ready).then(|| "its creation is incomplete; apply again to complete it".to_owned()),
         machine,
     })
 }
 
-/// Whatever of `cluster` is left on this machine, one sentence each; empty after a complete removal.
+/// Describes each remaining trace of `cluster` on the host. Empty after a complete removal.
 pub fn leftovers(cluster: &ClusterId, options: &LocalOptions) -> Vec<String> {
     let mut left = Vec::new();
     let state = cluster_dir(&options.state_root, cluster);
     if state.exists() {
-        left.push(format!("folder `{}`", state.display()));
+        left.push(format!("directory `{}`", state.display()));
     }
     match ip::links() {
         Ok(links) => left.extend(
@@ -122,17 +124,18 @@ pub fn leftovers(cluster: &ClusterId, options: &LocalOptions) -> Vec<String> {
         Ok(_) => {}
         Err(error) => left.push(format!("cgroups could not be listed ({error})")),
     }
-    left.extend(mounts_below(&state).into_iter().map(|place| format!("mount `{place}`")));
+    left.extend(mounts_below(&state).into_iter().map(|mount_point| format!("mount `{mount_point}`")));
     left
 }
 
 fn mounts_below(dir: &Path) -> Vec<String> {
     let Ok(mounts) = fs::read_to_string("/proc/self/mountinfo") else { return vec!["(unknown)".to_owned()] };
-    let places = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    places.filter(|place| Path::new(place).starts_with(dir)).map(str::to_owned).collect()
+    let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
+    mount_points.filter(|mount_point| Path::new(mount_point).starts_with(dir)).map(str::to_owned).collect()
 }
 
-/// Resources with a folder, a labelled link or a cgroup: what has lost one of them is still found by another.
+/// Resources that have a directory, a labelled link or a cgroup. Any one of these is enough to find a
+/// resource.
 fn paths_of(store: &Store, kind: ResourceKind, links: &[Link]) -> Result<BTreeSet<ResourcePath>, LocalError> {
     let path = |name: String| ResourcePath { site: store.site.clone(), kind, name };
     let mut paths: BTreeSet<ResourcePath> = store.names(kind)?.into_iter().map(path).collect();
@@ -144,32 +147,32 @@ fn paths_of(store: &Store, kind: ResourceKind, links: &[Link]) -> Result<BTreeSe
     Ok(paths)
 }
 
-fn look(
+fn observe_resource(
     store: &Store,
     options: &LocalOptions,
     path: &ResourcePath,
     links: &[Link],
-) -> Result<Option<ResourceSeen>, LocalError> {
+) -> Result<Option<ObservedResource>, LocalError> {
     if let Some(record) = store.read(path)? {
-        return seen(store, options, &record, links).map(Some);
+        return status_of(store, options, &record, links).map(Some);
     }
-    // Without traces it was removed in this very moment, or interrupted before anything was made.
+    // The resource was just removed, or its creation was interrupted before anything existed.
     if !has_traces(store, path, links)? {
         return Ok(None);
     }
-    let machine = (path.kind == ResourceKind::Machine).then(|| MachineSeen {
+    let machine = (path.kind == ResourceKind::Machine).then(|| ObservedMachine {
         address: None,
         public_address: None,
         power: PowerState::Unknown,
         created_at: castrum_provider::now(),
         incarnation: "unknown".to_owned(),
     });
-    Ok(Some(ResourceSeen {
+    Ok(Some(ObservedResource {
         path: path.clone(),
         id: path.to_string(),
         spec: None,
         ready: false,
-        note: Some("its record is lost; remove it and make it again".to_owned()),
+        note: Some("its record is missing; remove the resource and create it again".to_owned()),
         machine,
     }))
 }
@@ -180,6 +183,6 @@ fn has_traces(store: &Store, path: &ResourcePath, links: &[Link]) -> Result<bool
     Ok(linked || grouped)
 }
 
-fn blind(store: &Store, kind: Option<ResourceKind>, error: LocalError) -> Blind {
-    Blind { site: store.site.clone(), kind, reason: castrum_provider::Failure::from(error).message }
+fn unobserved(store: &Store, kind: Option<ResourceKind>, error: LocalError) -> UnobservedSite {
+    UnobservedSite { site: store.site.clone(), kind, reason: castrum_provider::Failure::from(error).message }
 }

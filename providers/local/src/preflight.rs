@@ -9,14 +9,15 @@ use castrum_provider::Failure;
 use crate::error::LocalError;
 use crate::{LocalOptions, cgroup};
 
-/// Every node's systemd takes several; at the kernel's default of 128 the 22nd node ends without a word.
+/// Each node's systemd uses several inotify instances. With the kernel default of 128, the 22nd node exits
+/// silently.
 const INOTIFY_INSTANCES: u64 = 8192;
 const INOTIFY_FILE: &str = "/proc/sys/fs/inotify/max_user_instances";
 
 /// An image is about 0.3 GiB, a node's disk starts at 0.01.
 const FREE_GIB: u64 = 3;
 
-/// Programs that are run, with the Debian package of each.
+/// Required executables, each with its Debian package.
 const PROGRAMS: [(&str, &str); 6] = [
     ("apt-get", "apt"),
     ("dpkg-query", "dpkg"),
@@ -31,7 +32,7 @@ const NAMESPACES: [&str; 6] = ["cgroup", "ipc", "mnt", "net", "pid", "uts"];
 
 const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
 
-/// All that is missing here.
+/// Runs all checks and returns the failures.
 pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
     let root = check_root();
     if let Err(error) = root {
@@ -44,8 +45,8 @@ pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
     let checks = [
         cgroup::mount_point().map(|_| ()),
         check_overlay(),
-        check_folder(&options.state_root),
-        check_folder(&options.image_cache),
+        check_dir(&options.state_root),
+        check_dir(&options.image_cache),
         raise_inotify_limit(),
         check_bridge_filter(),
     ];
@@ -65,8 +66,8 @@ pub(crate) fn raise_inotify_limit() -> Result<(), LocalError> {
         return Ok(());
     }
     Err(LocalError::Host {
-        what: format!("`fs.inotify.max_user_instances` is {limit}, which is enough for few nodes"),
-        remedy: format!("run `sysctl -w fs.inotify.max_user_instances={INOTIFY_INSTANCES}`"),
+        message: format!("`fs.inotify.max_user_instances` is {limit}, which allows only a few nodes"),
+        hint: format!("run `sysctl -w fs.inotify.max_user_instances={INOTIFY_INSTANCES}`"),
     })
 }
 
@@ -75,8 +76,8 @@ fn check_root() -> Result<(), LocalError> {
         return Ok(());
     }
     Err(LocalError::Host {
-        what: "provider `local` makes namespaces, bridges and mounts, which needs root".to_owned(),
-        remedy: "run the same command with `sudo`".to_owned(),
+        message: "provider `local` needs root to create namespaces, bridges and mounts".to_owned(),
+        hint: "run the same command with `sudo`".to_owned(),
     })
 }
 
@@ -84,16 +85,16 @@ fn check_program(name: &str, package: &str) -> Option<LocalError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
     (!found).then(|| LocalError::Host {
-        what: format!("program `{name}` is missing"),
-        remedy: format!("run `apt-get install {package}` (and have /usr/sbin in PATH)"),
+        message: format!("executable `{name}` is missing"),
+        hint: format!("run `apt-get install {package}` (and have /usr/sbin in PATH)"),
     })
 }
 
 fn check_namespace(kind: &str) -> Option<LocalError> {
     let missing = !Path::new("/proc/self/ns").join(kind).exists();
     missing.then(|| LocalError::Host {
-        what: format!("this kernel has no `{kind}` namespaces"),
-        remedy: "boot a Debian kernel, or use another provider".to_owned(),
+        message: format!("this kernel has no `{kind}` namespaces"),
+        hint: "boot a Debian kernel, or use another provider".to_owned(),
     })
 }
 
@@ -104,7 +105,7 @@ fn check_overlay() -> Result<(), LocalError> {
     if has() {
         return Ok(());
     }
-    // It may be a module that nobody needed so far.
+    // The kernel module may not be loaded yet.
     let _ = Command::new("modprobe")
         .arg("overlay")
         .stdin(Stdio::null())
@@ -115,42 +116,42 @@ fn check_overlay() -> Result<(), LocalError> {
         return Ok(());
     }
     Err(LocalError::Host {
-        what: "this kernel has no overlayfs".to_owned(),
-        remedy: "run `modprobe overlay`, or boot a Debian kernel".to_owned(),
+        message: "this kernel has no overlayfs".to_owned(),
+        hint: "run `modprobe overlay`, or boot a Debian kernel".to_owned(),
     })
 }
 
-fn check_folder(folder: &Path) -> Result<(), LocalError> {
-    let text = folder.to_string_lossy();
+fn check_dir(dir: &Path) -> Result<(), LocalError> {
+    let text = dir.to_string_lossy();
     if text.contains([',', ':', '\\']) {
-        let what = format!("`{text}` cannot carry node disks: its name holds `,`, `:` or `\\`");
-        return Err(LocalError::Host { what, remedy: "choose another folder".to_owned() });
+        let message = format!("`{text}` cannot store node disks, because its path contains `,`, `:` or `\\`");
+        return Err(LocalError::Host { message, hint: "choose another directory".to_owned() });
     }
-    let existing = existing_ancestor(folder);
-    let look = |errno: rustix::io::Errno| LocalError::file("look at", &existing)(errno.into());
-    let kind = rustix::fs::statfs(&existing).map_err(look)?.f_type;
+    let existing = existing_ancestor(dir);
+    let stat_error = |errno: rustix::io::Errno| LocalError::file("stat", &existing)(errno.into());
+    let kind = rustix::fs::statfs(&existing).map_err(stat_error)?.f_type;
     if u64::try_from(kind).ok() == Some(OVERLAYFS_MAGIC) {
         return Err(LocalError::Host {
-            what: format!("`{text}` is on an overlay, which cannot carry node disks"),
-            remedy: format!("mount a real file system or a tmpfs at `{text}`"),
+            message: format!("`{text}` is on an overlay file system, which cannot store node disks"),
+            hint: format!("mount a real file system or a tmpfs at `{text}`"),
         });
     }
-    let space = rustix::fs::statvfs(&existing).map_err(look)?;
+    let space = rustix::fs::statvfs(&existing).map_err(stat_error)?;
     let free = space.f_bavail.saturating_mul(space.f_frsize) >> 30;
     if free < FREE_GIB {
         return Err(LocalError::Host {
-            what: format!("`{text}` has {free} GiB of free space"),
-            remedy: format!("free at least {FREE_GIB} GiB there"),
+            message: format!("`{text}` has {free} GiB of free space"),
+            hint: format!("free at least {FREE_GIB} GiB there"),
         });
     }
     Ok(())
 }
 
-fn existing_ancestor(folder: &Path) -> PathBuf {
-    folder.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/")).to_owned()
+fn existing_ancestor(path: &Path) -> PathBuf {
+    path.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/")).to_owned()
 }
 
-/// A packet filter that sees bridged frames and drops what it forwards would keep nodes from each other.
+/// If iptables filters bridged frames and its `FORWARD` policy is `DROP`, nodes cannot reach each other.
 fn check_bridge_filter() -> Result<(), LocalError> {
     let filtered = fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables").unwrap_or_default();
     if filtered.trim() != "1" {
@@ -163,8 +164,8 @@ fn check_bridge_filter() -> Result<(), LocalError> {
         return Ok(());
     }
     Err(LocalError::Host {
-        what: "this machine's packet filter drops what nodes on one bridge send each other".to_owned(),
-        remedy: "run `sysctl -w net.bridge.bridge-nf-call-iptables=0`".to_owned(),
+        message: "this host's packet filter drops traffic between nodes on the same bridge".to_owned(),
+        hint: "run `sysctl -w net.bridge.bridge-nf-call-iptables=0`".to_owned(),
     })
 }
 
@@ -173,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_program_comes_with_its_package() {
+    fn missing_executable_hint_names_its_package() {
         assert!(check_program("sh", "dash").is_none());
         let missing = Failure::from(check_program("no-such-program", "some-package").unwrap());
         assert!(missing.message.contains("no-such-program"));
@@ -181,8 +182,8 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_overlay_options_cannot_name_is_refused() {
-        assert!(check_folder(Path::new("/var/lib/a:b")).is_err());
-        assert!(check_folder(Path::new("/var/lib/no/such/folder/yet")).is_ok());
+    fn directory_with_overlay_option_separators_is_rejected() {
+        assert!(check_dir(Path::new("/var/lib/a:b")).is_err());
+        assert!(check_dir(Path::new("/var/lib/no/such/folder/yet")).is_ok());
     }
 }

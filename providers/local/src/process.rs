@@ -1,4 +1,4 @@
-//! Processes by pid *and* start time, because pids are used again.
+//! Identifies processes by pid and start time, because pids are reused.
 
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -33,7 +33,7 @@ impl Process {
         Self::of(self.pid) == Some(self)
     }
 
-    /// A handle that stays this very process.
+    /// Opens a pidfd, which refers to this process even if its pid is reused.
     pub(crate) fn open(self) -> Option<OwnedFd> {
         let fd = pidfd_open(Pid::from_raw(self.pid)?, PidfdFlags::empty()).ok()?;
         self.is_alive().then_some(fd)
@@ -47,13 +47,13 @@ impl Process {
     }
 }
 
-/// Waits until the process behind a pid handle has ended; whether it did.
-pub(crate) fn wait_end(process: &OwnedFd, limit: Duration) -> bool {
+/// Waits up to `limit` for the process behind a pidfd to exit. Returns whether it exited.
+pub(crate) fn wait_for_exit(process: &OwnedFd, limit: Duration) -> bool {
     let mut fds = [PollFd::new(process, PollFlags::IN)];
     matches!(poll(&mut fds, Some(&timespec(limit))), Ok(1..))
 }
 
-/// A duration as the kernel wants it.
+/// Converts a duration to a `Timespec`.
 pub(crate) fn timespec(limit: Duration) -> Timespec {
     Timespec {
         tv_sec: i64::try_from(limit.as_secs()).unwrap_or(i64::MAX),
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_told_from_another_one_with_the_same_pid() {
+    fn start_time_distinguishes_processes_with_the_same_pid() {
         let me = Process::of(i32::try_from(std::process::id()).unwrap()).unwrap();
         assert!(me.is_alive());
         assert!(!Process { started: me.started + 1, ..me }.is_alive());
@@ -78,7 +78,7 @@ mod tests {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         let handle = pidfd_open(Pid::from_raw(pid).unwrap(), PidfdFlags::empty()).unwrap();
-        assert!(wait_end(&handle, Duration::from_secs(10)));
+        assert!(wait_for_exit(&handle, Duration::from_secs(10)));
         assert_eq!(Process::of(pid), None);
         child.wait().unwrap();
     }

@@ -1,13 +1,14 @@
-//! The contract's verbs over this machine. Everything here blocks, so each call runs on a thread for blocking work.
+//! Implements the `Provider` trait for the local host. All operations block, so each runs on a blocking
+//! thread.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, SiteName};
-use castrum_model::resource::Property;
+use castrum_model::resource::MachineProperty;
 use castrum_provider::{
-    Abilities, Blind, Ensured, Failure, FailureClass, Observation, Power, PowerState, Provider, Removed,
-    ResourceSpec, Wanted,
+    Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, Observation, PowerControl,
+    PowerState, Provider, RemoveOutcome, ResourceSpec, UnobservedSite,
 };
 
 use crate::cgroup::Cgroup;
@@ -15,9 +16,9 @@ use crate::error::LocalError;
 use crate::store::{DirLock, Record, Store};
 use crate::{LocalOptions, image, ip, machine, network, observe, power, preflight};
 
-/// This machine as the place of one site of one cluster.
+/// The provider that runs one site of one cluster on this host.
 #[derive(Debug, Clone)]
-pub struct Local {
+pub struct LocalProvider {
     inner: Arc<Inner>,
 }
 
@@ -27,8 +28,8 @@ struct Inner {
     options: LocalOptions,
 }
 
-impl Local {
-    /// The place of `site` of `cluster`. Touches nothing.
+impl LocalProvider {
+    /// Creates the provider for `site` of `cluster`. Performs no I/O.
     pub fn new(cluster: ClusterId, site: SiteName, options: LocalOptions) -> Self {
         let store = Store::new(options.state_root.clone(), cluster, site);
         Self { inner: Arc::new(Inner { store, options }) }
@@ -41,35 +42,36 @@ impl Local {
         let inner = Arc::clone(&self.inner);
         match tokio::task::spawn_blocking(move || work(&inner)).await {
             Ok(done) => done.map_err(Failure::from),
-            Err(error) => {
-                Err(Failure::new(FailureClass::Transient, format!("provider `local` broke off: {error}")))
-            }
+            Err(error) => Err(Failure::new(
+                FailureClass::Transient,
+                format!("a task of provider `local` failed: {error}"),
+            )),
         }
     }
 }
 
 impl Inner {
-    fn ensure(&self, wanted: &Wanted) -> Result<Ensured, LocalError> {
-        let (change, record) = match &wanted.spec {
-            ResourceSpec::Image(spec) => image::ensure_resource(&self.store, &self.options, wanted, spec)?,
-            ResourceSpec::Network(spec) => network::ensure(&self.store, wanted, spec)?,
-            ResourceSpec::Machine(spec) => machine::ensure(&self.store, &self.options, wanted, spec)?,
+    fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, LocalError> {
+        let (change, record) = match &request.spec {
+            ResourceSpec::Image(spec) => image::ensure_resource(&self.store, &self.options, request, spec)?,
+            ResourceSpec::Network(spec) => network::ensure(&self.store, request, spec)?,
+            ResourceSpec::Machine(spec) => machine::ensure(&self.store, &self.options, request, spec)?,
             other => return Err(LocalError::Unsupported { kind: other.kind() }),
         };
-        let seen = observe::seen(&self.store, &self.options, &record, &ip::links()?)?;
-        Ok(Ensured { change, seen })
+        let resource = observe::status_of(&self.store, &self.options, &record, &ip::links()?)?;
+        Ok(EnsureResponse { change, resource })
     }
 
-    fn remove(&self, path: &ResourcePath) -> Result<Removed, LocalError> {
+    fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, LocalError> {
         match path.kind {
             ResourceKind::Image => image::remove_resource(&self.store, path),
             ResourceKind::Network => network::remove(&self.store, path),
             ResourceKind::Machine => machine::remove(&self.store, path),
-            _ => Ok(Removed::Absent),
+            _ => Ok(RemoveOutcome::Absent),
         }
     }
 
-    /// The record of a machine that exists in whole, with its folder locked.
+    /// Locks a completely created machine and returns its record and cgroup.
     fn machine(&self, path: &ResourcePath) -> Result<(DirLock, Record, Cgroup), LocalError> {
         if path.kind != ResourceKind::Machine {
             return Err(machine::not_a_machine(path));
@@ -77,23 +79,25 @@ impl Inner {
         let lock = DirLock::existing(&self.store.dir(path)?)?.ok_or_else(|| no_machine(path))?;
         let record = self.store.read(path)?.ok_or_else(|| no_machine(path))?;
         if !record.complete {
-            return Err(LocalError::NotReady { what: format!("machine `{path}` is not made in whole") });
+            return Err(LocalError::NotReady {
+                message: format!("the creation of machine `{path}` is incomplete"),
+            });
         }
         Ok((lock, record, Cgroup::of(&self.store.cluster, path)?))
     }
 
-    fn set_power(&self, path: &ResourcePath, wanted: PowerState) -> Result<(), LocalError> {
+    fn set_power(&self, path: &ResourcePath, desired: PowerState) -> Result<(), LocalError> {
         let (_lock, record, cgroup) = self.machine(path)?;
         let dir = self.store.dir(path)?;
         let now = power::state(&cgroup, &dir);
-        match (now, wanted) {
-            (now, wanted) if now == wanted => Ok(()),
+        match (now, desired) {
+            (now, desired) if now == desired => Ok(()),
             (PowerState::Paused, PowerState::On) => cgroup.freeze(false),
             (_, PowerState::On) => machine::start(&self.store, &self.options, &record),
             (_, PowerState::Off) => power::stop(&cgroup, &dir),
             (PowerState::On, PowerState::Paused) => cgroup.freeze(true),
             _ => Err(LocalError::Invalid {
-                what: format!("machine `{path}` is {now:?} and cannot become {wanted:?}").to_lowercase(),
+                message: format!("machine `{path}` is {now:?} and cannot become {desired:?}").to_lowercase(),
                 hint: "switch it on first".to_owned(),
             }),
         }
@@ -102,46 +106,50 @@ impl Inner {
 
 fn no_machine(path: &ResourcePath) -> LocalError {
     LocalError::Invalid {
-        what: format!("there is no machine `{path}`"),
+        message: format!("there is no machine `{path}`"),
         hint: "apply the blueprint first".to_owned(),
     }
 }
 
 #[async_trait]
-impl Provider for Local {
-    fn abilities(&self) -> Abilities {
-        Abilities {
+impl Provider for LocalProvider {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
             provider: "local".to_owned(),
             kinds: observe::KINDS.to_vec(),
-            boot_data: true,
+            user_data: true,
             power: true,
-            // Folders are mounted when a node starts, in the order of the list.
-            fixed: [Property::Disks].into(),
+            // Disk directories are mounted when a node starts, in list order.
+            immutable: [MachineProperty::Disks].into(),
             identity: true,
-            ..Abilities::default()
+            ..Capabilities::default()
         }
     }
 
     async fn observe(&self) -> Observation {
-        let looked = self.blocking(|inner| Ok(observe::observe(&inner.store, &inner.options))).await;
-        looked.unwrap_or_else(|failure| Observation {
-            blind: vec![Blind { site: self.inner.store.site.clone(), kind: None, reason: failure.message }],
+        let observation = self.blocking(|inner| Ok(observe::observe(&inner.store, &inner.options))).await;
+        observation.unwrap_or_else(|failure| Observation {
+            unobserved: vec![UnobservedSite {
+                site: self.inner.store.site.clone(),
+                kind: None,
+                reason: failure.message,
+            }],
             taken_at: castrum_provider::now(),
             ..Observation::default()
         })
     }
 
-    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
-        let wanted = wanted.clone();
-        self.blocking(move |inner| inner.ensure(&wanted)).await
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+        let request = request.clone();
+        self.blocking(move |inner| inner.ensure(&request)).await
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
         let path = path.clone();
         self.blocking(move |inner| inner.remove(&path)).await
     }
 
-    fn power(&self) -> Option<&dyn Power> {
+    fn power(&self) -> Option<&dyn PowerControl> {
         Some(self)
     }
 
@@ -152,7 +160,7 @@ impl Provider for Local {
 }
 
 #[async_trait]
-impl Power for Local {
+impl PowerControl for LocalProvider {
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
         let path = machine.clone();
         self.blocking(move |inner| {
@@ -164,9 +172,9 @@ impl Power for Local {
         .await
     }
 
-    async fn set(&self, machine: &ResourcePath, wanted: PowerState) -> Result<(), Failure> {
+    async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
         let path = machine.clone();
-        self.blocking(move |inner| inner.set_power(&path, wanted)).await
+        self.blocking(move |inner| inner.set_power(&path, desired)).await
     }
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {

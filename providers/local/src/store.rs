@@ -1,8 +1,8 @@
-//! Records of what this provider makes, one folder per resource, written before anything is made.
+//! The provider's records, with one directory per resource.
 //!
-//! `<state root>/<cluster>/<site>/<kind>/<name>/record.json` names the owner, the wanted spec and every name on this
-//! machine that belongs to the resource. A record is the first thing that appears and the last that goes, so that a
-//! crash at any point leaves something that tells what else there may be.
+//! `<state root>/<cluster>/<site>/<kind>/<name>/record.json` holds the owner, the desired spec and the names
+//! of the resource's host objects. A record is written first and deleted last, so that after a crash it still
+//! lists everything that may exist.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -20,22 +20,22 @@ use crate::error::LocalError;
 
 const RECORD: &str = "record.json";
 
-/// One resource of ours on this machine.
+/// The record of one resource on this host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub cluster: ClusterId,
     pub path: ResourcePath,
     pub spec: ResourceSpec,
     pub created_at: Timestamp,
-    /// Whether it was made in whole.
+    /// Whether the resource was completely created.
     pub complete: bool,
-    pub made: Made,
+    pub details: ResourceDetails,
 }
 
-/// What belongs to the resource on this machine.
+/// The host objects that belong to a resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Made {
+pub(crate) enum ResourceDetails {
     Image {
         digest: Digest,
     },
@@ -44,15 +44,15 @@ pub(crate) enum Made {
         #[serde(with = "crate::cidr")]
         range: Ipv4Net,
     },
-    Machine(MachineMade),
+    Machine(MachineDetails),
 }
 
 /// A machine's names and addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MachineMade {
+pub(crate) struct MachineDetails {
     pub image: Digest,
     pub bridge: String,
-    pub cable: String,
+    pub veth: String,
     pub mac: String,
     pub address: Ipv4Addr,
     pub prefix: u8,
@@ -72,17 +72,18 @@ impl Store {
         Self { root, cluster, site }
     }
 
-    /// The folder of all clusters' records.
+    /// The directory of all clusters' records.
     pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The folder of this site's records.
+    /// The directory of this site's records.
     pub(crate) fn site_dir(&self) -> PathBuf {
         cluster_dir(&self.root, &self.cluster).join(self.site.as_str())
     }
 
-    /// The folder of one resource, after checking that it is in this site and cannot lead elsewhere.
+    /// The directory of one resource. Fails if the resource is in another site or its name could escape the
+    /// directory.
     pub(crate) fn dir(&self, path: &ResourcePath) -> Result<PathBuf, LocalError> {
         let plain = |byte: u8| {
             byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.' | b'_')
@@ -92,12 +93,12 @@ impl Store {
             return Ok(self.site_dir().join(path.kind.as_str()).join(&path.name));
         }
         Err(LocalError::Invalid {
-            what: format!("`{path}` cannot be a resource of site `{}`", self.site),
+            message: format!("`{path}` cannot be a resource of site `{}`", self.site),
             hint: "use a-z, 0-9, `-`, `_` and `.` in names".to_owned(),
         })
     }
 
-    /// The record of `path`, after proving that it is this cluster's.
+    /// Reads the record of `path`. Fails if the record belongs to another cluster or resource.
     pub(crate) fn read(&self, path: &ResourcePath) -> Result<Option<Record>, LocalError> {
         let file = self.dir(path)?.join(RECORD);
         let text = match fs::read(&file) {
@@ -110,16 +111,16 @@ impl Store {
         if record.cluster == self.cluster && record.path == *path {
             return Ok(Some(record));
         }
-        Err(LocalError::NotOurs { what: format!("the folder of `{}`", file.display()) })
+        Err(LocalError::NotOwned { subject: format!("the directory of `{}`", file.display()) })
     }
 
-    /// Writes the record, whole or not at all.
+    /// Writes the record atomically.
     pub(crate) fn write(&self, record: &Record) -> Result<(), LocalError> {
         let text = serde_json::to_vec_pretty(record).expect("a record is plain data");
         write_atomically(&self.dir(&record.path)?.join(RECORD), &text)
     }
 
-    /// The names of all resources of `kind` that have a folder.
+    /// The names of all resources of `kind` that have a directory.
     pub(crate) fn names(&self, kind: ResourceKind) -> Result<Vec<String>, LocalError> {
         let dir = self.site_dir().join(kind.as_str());
         let entries = match fs::read_dir(&dir) {
@@ -140,7 +141,7 @@ impl Store {
         paths.filter_map(|path| self.read(&path).transpose()).collect()
     }
 
-    /// Removes everything in the resource's folder, its record last, and then folders that are empty now.
+    /// Removes the resource's directory, with the record last, and then any parents that become empty.
     pub(crate) fn erase(&self, path: &ResourcePath, lock: DirLock) -> Result<(), LocalError> {
         let dir = self.dir(path)?;
         self.clear(path)?;
@@ -160,7 +161,7 @@ impl Store {
         Ok(())
     }
 
-    /// Removes everything in the resource's folder but its record.
+    /// Removes everything in the resource's directory except its record.
     pub(crate) fn clear(&self, path: &ResourcePath) -> Result<(), LocalError> {
         let dir = self.dir(path)?;
         for entry in fs::read_dir(&dir).map_err(LocalError::file("list", &dir))?.flatten() {
@@ -168,15 +169,15 @@ impl Store {
                 continue;
             }
             let path = entry.path();
-            let folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            let removed = if folder { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+            let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            let removed = if is_dir { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             removed.map_err(LocalError::file("remove", &path))?;
         }
         Ok(())
     }
 }
 
-/// The folder of everything of `cluster` below `root`.
+/// The directory of `cluster` under `root`.
 pub(crate) fn cluster_dir(root: &Path, cluster: &ClusterId) -> PathBuf {
     root.join(cluster.as_str())
 }
@@ -202,24 +203,24 @@ pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> Result<(), LocalE
     file.sync_data().and_then(|()| fs::rename(&new, path)).map_err(LocalError::file("write", path))
 }
 
-/// An exclusive lock on a folder, which is made if need be, for root only: node disks hold set-user-id programs.
+/// An exclusive `flock` on a directory, released when the holder exits.
 ///
-/// It ends with its holder, however that ends.
+/// A missing directory is created with access for root only, because node disks contain setuid binaries.
 #[derive(Debug)]
 pub(crate) struct DirLock {
     dir: PathBuf,
-    _held: File,
+    _file: File,
 }
 
 impl DirLock {
     /// Waits for the lock on `dir`.
     pub(crate) fn acquire(dir: &Path) -> Result<Self, LocalError> {
         loop {
-            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-            match made {
-                // Another cluster's removal may take an empty parent away under us.
+            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            match created {
+                // A concurrent removal of another cluster may delete an empty parent.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                made => made.map_err(LocalError::file("create", dir))?,
+                created => created.map_err(LocalError::file("create", dir))?,
             }
             if let Some(lock) = Self::existing(dir)? {
                 return Ok(lock);
@@ -227,23 +228,23 @@ impl DirLock {
         }
     }
 
-    /// Waits for the lock on `dir`; `None` if there is no such folder (any more).
+    /// Waits for the lock on `dir`. Returns `None` if the directory does not exist.
     pub(crate) fn existing(dir: &Path) -> Result<Option<Self>, LocalError> {
-        let held = match File::open(dir) {
-            Ok(held) => held,
+        let file = match File::open(dir) {
+            Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(LocalError::file("open", dir)(error)),
         };
-        flock(&held, FlockOperation::LockExclusive)
+        flock(&file, FlockOperation::LockExclusive)
             .map_err(|errno| LocalError::file("lock", dir)(errno.into()))?;
-        // Whoever held it before us may have removed the folder, and a third may have made another one.
+        // The previous holder may have removed the directory, and another process may have re-created it.
         let (ours, theirs) =
-            (held.metadata().map_err(LocalError::file("look at", dir))?, fs::metadata(dir).ok());
+            (file.metadata().map_err(LocalError::file("stat", dir))?, fs::metadata(dir).ok());
         let same = theirs.is_some_and(|theirs| (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()));
-        Ok(same.then(|| Self { dir: dir.to_owned(), _held: held }))
+        Ok(same.then(|| Self { dir: dir.to_owned(), _file: file }))
     }
 
-    /// Removes the folder, which must be empty.
+    /// Removes the directory, which must be empty.
     pub(crate) fn remove_dir(self) -> Result<(), LocalError> {
         fs::remove_dir(&self.dir).map_err(LocalError::file("remove", &self.dir))
     }

@@ -1,4 +1,4 @@
-//! The few system calls that Rust cannot prove harmless, each with the reason why it is.
+//! Wrappers for the few unsafe system calls, each with its safety argument.
 
 use std::os::fd::{BorrowedFd, RawFd};
 use std::{fs, io};
@@ -6,7 +6,7 @@ use std::{fs, io};
 use rustix::process::Signal;
 use rustix::thread::UnshareFlags;
 
-/// Asks systemd as PID 1 for a clean power-off: `SIGRTMIN+3` as the C library counts.
+/// The signal that asks systemd as PID 1 to power off cleanly: `SIGRTMIN+3` in glibc's numbering.
 pub(crate) fn poweroff_signal() -> Signal {
     const SIGRTMIN: i32 = 34;
     #[expect(
@@ -18,7 +18,7 @@ pub(crate) fn poweroff_signal() -> Signal {
     }
 }
 
-/// Gives the calling process, which has one thread, namespaces of its own.
+/// Moves the calling process, which must be single-threaded, into new namespaces.
 pub(crate) fn unshare(flags: UnshareFlags) -> io::Result<()> {
     debug_assert!(!flags.contains(UnshareFlags::FILES), "descriptors stay shared");
     #[expect(unsafe_code, reason = "only `FILES` is dangerous, and it is never asked for")]
@@ -28,8 +28,8 @@ pub(crate) fn unshare(flags: UnshareFlags) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks every descriptor but the standard three as close-on-exec, whatever our own parent left open.
-pub(crate) fn keep_descriptors_from_children() -> io::Result<()> {
+/// Marks every descriptor except the standard three as close-on-exec, including inherited ones.
+pub(crate) fn set_cloexec_on_all_descriptors() -> io::Result<()> {
     for entry in fs::read_dir("/proc/self/fd")? {
         let Ok(fd) = entry?.file_name().to_string_lossy().parse::<RawFd>() else { continue };
         if fd <= 2 {

@@ -6,61 +6,65 @@ mod membership;
 use std::sync::Arc;
 
 use castrum_agent_core::{Action, Now, Round, UnitState, apply_to_files, update_status};
-use castrum_model::availability::{Availability, Leave, Left};
+use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, Timestamp};
 use castrum_model::status::{CheckResult, Phase, Verdict};
 
-use crate::audit::{Happened, Happening};
-use crate::events::{Agenda, What};
+use crate::audit::{SimEvent, SimEventKind};
+use crate::events::{EventQueue, NodeEvent};
 use crate::faults::DISK_FULL;
-use crate::node::{Job, Node, System};
-use crate::peers::Around;
-use crate::quorum::Bench;
-use crate::random::Dice;
-use crate::resources::Place;
+use crate::node::{Job, Node, OsState};
+use crate::peers::Peers;
+use crate::quorum::Quorum;
+use crate::random::KeyedRng;
+use crate::resources::ResourceStore;
 use crate::settings::{Range, Settings};
 
-/// One node with what is around it.
-pub(crate) struct Scene<'a> {
+/// One node, together with the parts of the world that its agent can see and change.
+pub(crate) struct NodeContext<'a> {
     pub(crate) cluster: &'a ClusterId,
-    pub(crate) place: &'a Place,
+    pub(crate) resources: &'a ResourceStore,
     pub(crate) name: &'a NodeName,
     pub(crate) node: &'a mut Node,
-    pub(crate) around: &'a mut Around,
-    pub(crate) agenda: &'a mut Agenda,
+    pub(crate) peers: &'a mut Peers,
+    pub(crate) queue: &'a mut EventQueue,
     pub(crate) settings: &'a Settings,
-    pub(crate) dice: Dice,
-    pub(crate) record: &'a mut Option<Vec<Happening>>,
+    pub(crate) rng: KeyedRng,
+    pub(crate) event_log: &'a mut Option<Vec<SimEvent>>,
     pub(crate) now: Timestamp,
 }
 
-/// More rounds at one instant than any manifest needs: an action that succeeds and changes nothing would go on for ever.
+/// The limit of rounds at one instant. An action that succeeds without any effect would otherwise loop
+/// forever.
 const MAX_ROUNDS: u32 = 500;
-/// How often a check that does not hold is run.
-const CHECK_AGAIN_MS: u64 = 1_000;
-/// How often the checks of a component that has some for changes are run when they hold. Of others nobody would see it.
-const CHECK_CALMLY_MS: u64 = 5_000;
+/// The interval between runs of a failing check, in milliseconds.
+const FAILING_CHECK_INTERVAL_MS: u64 = 1_000;
+/// The interval between check runs of a healthy component with upgrade gates, in milliseconds. Other healthy
+/// components are not checked again.
+const HEALTHY_CHECK_INTERVAL_MS: u64 = 5_000;
 
-impl Scene<'_> {
-    pub(crate) fn happens(&mut self, what: What) {
+impl NodeContext<'_> {
+    pub(crate) fn handle(&mut self, event: NodeEvent) {
         let is_due = |at: Option<Timestamp>| at.is_some_and(|at| at <= self.now);
-        match what {
-            What::Ends(job) => self.finish(job),
+        match event {
+            NodeEvent::FinishJob(job) => self.finish(job),
             // The guards skip events that were cancelled, or replaced by an earlier one.
-            What::Checks(name) if is_due(self.node.run.checks.get(&name).and_then(|checks| checks.next)) => {
-                self.check(&name)
+            NodeEvent::RunChecks(name)
+                if is_due(self.node.run.checks.get(&name).and_then(|checks| checks.next)) =>
+            {
+                self.check(&name);
             }
-            What::Decides if is_due(self.node.run.wake_at) => self.node.run.wake_at = None,
-            What::TaskEnds(component) => self.task_ends(&component),
-            What::Says => return self.says(),
+            NodeEvent::Wake if is_due(self.node.run.wake_at) => self.node.run.wake_at = None,
+            NodeEvent::EndTask(component) => self.end_task(&component),
+            NodeEvent::ReportStatus => return self.report_status(),
             _ => return,
         }
         self.converge();
     }
 
-    fn later(&mut self, millis: u64, what: What) {
-        self.agenda.add(self.now.plus(millis), self.name, self.node.run.life, what);
+    fn schedule(&mut self, millis: u64, event: NodeEvent) {
+        self.queue.add(self.now.plus(millis), self.name, self.node.run.boot_count, event);
     }
 
     fn clocks(&self) -> Now {
@@ -69,7 +73,7 @@ impl Scene<'_> {
 
     /// Runs rounds until nothing more happens at this instant, and then publishes the status.
     pub(crate) fn converge(&mut self) {
-        if !self.node.is_awake() {
+        if !self.node.is_running() {
             return;
         }
         for _ in 0..MAX_ROUNDS {
@@ -100,7 +104,7 @@ impl Scene<'_> {
                 && self.node.run.wake_at.is_none_or(|planned| at < planned)
             {
                 self.node.run.wake_at = Some(at);
-                self.later(at.since(self.now), What::Decides);
+                self.schedule(at.since(self.now), NodeEvent::Wake);
             }
             return self.publish(warm_up_until.is_none().then_some(&round), None);
         }
@@ -116,10 +120,10 @@ impl Scene<'_> {
         match action {
             Action::Restart { component, process } => {
                 let before =
-                    round.facts.components.get(component).and_then(|held| held.unit.started_with.clone());
-                self.note(|| Happened::Restarting(component.clone(), before, process.clone()));
+                    round.facts.components.get(component).and_then(|state| state.unit.started_with.clone());
+                self.log_event(|| SimEventKind::Restarting(component.clone(), before, process.clone()));
             }
-            Action::Start { component, .. } => self.note(|| Happened::Starting(component.clone())),
+            Action::Start { component, .. } => self.log_event(|| SimEventKind::Starting(component.clone())),
             _ => {}
         }
         if let Action::Start { component, .. } | Action::Restart { component, .. } = action {
@@ -135,17 +139,20 @@ impl Scene<'_> {
         let job = run.last_job;
         run.jobs.insert(job, Job { action: action.clone(), manifest: Arc::clone(&round.manifest) });
 
-        let pace = action.component().map(|component| self.settings.pace(component));
-        let range = match (action, pace) {
-            (Action::Fetch { .. }, Some(pace)) => pace.fetch,
-            (Action::Start { .. } | Action::Restart { .. }, Some(pace)) => pace.start,
-            (Action::Join { .. } | Action::Ask { .. } | Action::Seat { .. }, Some(pace)) => pace.join,
+        let behavior = action.component().map(|component| self.settings.behavior(component));
+        let range = match (action, behavior) {
+            (Action::Fetch { .. }, Some(behavior)) => behavior.fetch,
+            (Action::Start { .. } | Action::Restart { .. }, Some(behavior)) => behavior.start,
+            (
+                Action::Join { .. } | Action::SetAvailability { .. } | Action::ChangeMembers { .. },
+                Some(behavior),
+            ) => behavior.join,
             _ => Range::exactly(0),
         };
         let failures = round.facts.attempts.iter().filter(|attempt| attempt.error.is_some()).count();
-        let millis = self.dice.within(range, (action.as_str(), self.name, action.component(), failures));
+        let millis = self.rng.within(range, (action.as_str(), self.name, action.component(), failures));
         if millis > 0 {
-            self.later(millis, What::Ends(job));
+            self.schedule(millis, NodeEvent::FinishJob(job));
         }
         (millis == 0).then_some(job)
     }
@@ -153,7 +160,7 @@ impl Scene<'_> {
     /// Ends a job, unless it was cancelled: changes the host, and tells the state machine.
     fn finish(&mut self, job: u64) {
         let Some(Job { action, manifest }) = self.node.run.jobs.remove(&job) else { return };
-        let error = self.fails(&action, &manifest);
+        let error = self.failure_of(&action, &manifest);
         if let Action::Start { component, .. } | Action::Restart { component, .. } = &action {
             let state = if error.is_some() { UnitState::Failed } else { UnitState::Active };
             self.node.set_unit(component, state, self.now).log.clone_from(&error);
@@ -161,66 +168,69 @@ impl Scene<'_> {
         let now = self.clocks();
         self.node.core.finish_action(&action, error.clone().map_or(Ok(None), Err), now);
         match error {
-            None => self.succeeded(&action, &manifest),
-            Some(error) => self.note(|| Happened::Failed(action, error)),
+            None => self.apply_success(&action, &manifest),
+            Some(error) => self.log_event(|| SimEventKind::Failed(action, error)),
         }
     }
 
     /// Why the action fails, if it does.
-    fn fails(&mut self, action: &Action, manifest: &Manifest) -> Option<String> {
-        let trouble = self.node.trouble;
+    fn failure_of(&mut self, action: &Action, manifest: &Manifest) -> Option<String> {
+        let faults = self.node.faults;
         match action {
             Action::Fetch { .. }
             | Action::Unpack { .. }
             | Action::Configure { .. }
             | Action::Activate { .. }
-                if trouble.disk_full =>
+                if faults.disk_full =>
             {
                 Some(DISK_FULL.to_owned())
             }
-            Action::Fetch { .. } if trouble.cut_off => Some("no master answers".to_owned()),
-            Action::Fetch { blob, .. } if !self.around.serves(&blob.digest) => {
+            Action::Fetch { .. } if faults.cut_off => Some("no master is reachable".to_owned()),
+            Action::Fetch { blob, .. } if !self.peers.serves(&blob.digest) => {
                 Some(format!("no master serves {}", blob.digest.short()))
             }
             Action::Start { component, .. }
             | Action::Restart { component, .. }
             | Action::ReloadUnit { component, .. } => {
                 let failures = &mut self.node.units.entry(component.clone()).or_default().failures;
-                let fails = *failures < self.settings.pace(component).failing_starts;
+                let fails = *failures < self.settings.behavior(component).failing_starts;
                 *failures += u32::from(fails);
                 fails.then(|| "simulated: the unit did not start".to_owned())
             }
             Action::Join { component } => {
-                let of = manifest.components.iter().find(|c| c.name == *component);
-                let from = of.and_then(|c| c.membership.as_ref()?.facts_from.clone())?;
-                let members = self.around.members.get(component).filter(|_| !trouble.cut_off);
+                let spec = manifest.components.iter().find(|c| c.name == *component);
+                let from = spec.and_then(|c| c.membership.as_ref()?.outputs_from.clone())?;
+                let members = self.peers.members.get(component).filter(|_| !faults.cut_off);
                 let answers = members.is_some_and(|members| members.contains(&from.name));
-                (!answers).then(|| format!("{} does not answer as a member", from.name))
+                (!answers).then(|| format!("{} is unreachable or not a member", from.name))
             }
-            Action::Seat { component, .. } => {
-                let (bench, order) = (self.around.benches.get(component)?, manifest.orders.get(component)?);
-                bench.refuses(order, &self.around.connected).map(str::to_owned)
+            Action::ChangeMembers { component, .. } => {
+                let (quorum, operation) =
+                    (self.peers.quorums.get(component)?, manifest.member_operations.get(component)?);
+                quorum.rejection(operation, &self.peers.connected).map(str::to_owned)
             }
-            Action::Ask { .. } if self.around.masters.is_empty() => Some("no master answers".to_owned()),
+            Action::SetAvailability { .. } if self.peers.masters.is_empty() => {
+                Some("no master is reachable".to_owned())
+            }
             Action::Restore { component, .. }
-                if self.settings.pace(component).unrestorable_on.contains(self.name) =>
+                if self.settings.behavior(component).unrestorable_on.contains(self.name) =>
             {
-                Some("simulated: the snapshot was not laid down".to_owned())
+                Some("simulated: the restore failed".to_owned())
             }
             _ => None,
         }
     }
 
-    fn succeeded(&mut self, action: &Action, manifest: &Manifest) {
+    fn apply_success(&mut self, action: &Action, manifest: &Manifest) {
         apply_to_files(manifest, &mut self.node.files, action);
         match action {
-            Action::Fetch { .. } if self.node.role == Role::Master => self.around.serve(self.name, self.node),
+            Action::Fetch { .. } if self.node.role == Role::Master => self.peers.serve(self.name, self.node),
             Action::Start { component, .. } | Action::Restart { component, .. } => {
-                for dependent in manifest.standing_on(component) {
+                for dependent in manifest.dependents(component) {
                     self.node.run.checks.remove(dependent);
                 }
-                self.note(|| Happened::Started(component.clone()));
-                self.sits(manifest, component, Bench::begins);
+                self.log_event(|| SimEventKind::Started(component.clone()));
+                self.update_quorum(manifest, component, Quorum::record_start);
             }
             Action::Stop { component } => {
                 self.node.set_unit(component, UnitState::Inactive, self.now);
@@ -228,78 +238,80 @@ impl Scene<'_> {
             Action::Forget { component } => {
                 self.node.tasks.remove(component);
             }
-            Action::Join { component } => self.joined(component),
+            Action::Join { component } => self.apply_join(component),
             Action::Restore { component, id } => {
-                self.restored(component);
-                self.sits(manifest, component, |bench, member| bench.restored(id, member));
+                self.apply_restore(component);
+                self.update_quorum(manifest, component, |quorum, member| quorum.record_restore(id, member));
             }
-            Action::Leave { component } => self.left(component),
-            Action::Ask { component, want } => self.granted(component, *want),
-            Action::Seat { component, .. } => self.seated(manifest, component),
-            Action::Equip { .. } => {
+            Action::Leave { component } => self.apply_leave(component),
+            Action::SetAvailability { component, desired } => self.set_availability(component, *desired),
+            Action::ChangeMembers { component, .. } => self.apply_member_operation(manifest, component),
+            Action::InstallCredentials { .. } => {
                 if let Some(credentials) = manifest.credentials.clone() {
-                    self.note(|| Happened::Equipped(credentials));
+                    self.log_event(|| SimEventKind::CredentialsInstalled(credentials));
                 }
                 // The daemon exits, and systemd starts it again with the new credentials.
                 self.node.start_agent(self.cluster, self.now);
-                self.later(0, What::Pulls);
+                self.schedule(0, NodeEvent::PullManifest);
             }
             _ => {}
         }
     }
 
     /// A master has set the node's availability. The tasks of a drained node end one by one.
-    fn granted(&mut self, component: &ComponentName, want: Availability) {
-        self.note(|| Happened::Granted(component.clone(), want));
-        if want == Availability::Drained {
-            self.node.tasks.entry(component.clone()).or_insert(self.settings.pace(component).tasks);
-            self.await_end(component);
+    fn set_availability(&mut self, component: &ComponentName, desired: Availability) {
+        self.log_event(|| SimEventKind::AvailabilitySet(component.clone(), desired));
+        if desired == Availability::Drained {
+            self.node.tasks.entry(component.clone()).or_insert(self.settings.behavior(component).tasks);
+            self.schedule_task_end(component);
         } else {
             self.node.tasks.remove(component);
         }
     }
 
-    /// A master sees the node off. What is left of it: who is down has nothing that is waited for.
-    pub(crate) fn leaves(&mut self, leave: Leave) -> Left {
+    /// Performs one decommissioning step, and returns the remaining members and tasks. The tasks of a node
+    /// that is down are not awaited.
+    pub(crate) fn decommission(&mut self, step: DecommissionStep) -> DecommissionProgress {
         let manifest = self.node.core.manifest().cloned();
         let components = manifest.iter().flat_map(|manifest| &manifest.components);
         let names = components.filter(|component| component.availability.is_some()).map(|c| c.name.clone());
-        let mut left = Left::default();
+        let mut progress = DecommissionProgress::default();
         for component in names {
-            let held = self.node.core.state().components.get(&component).is_some_and(|held| held.member);
-            let is_member = held && !self.node.run.left.contains(&component);
-            if !is_member || leave <= Leave::Cordon {
-                left.members += u32::from(is_member);
+            let has_joined =
+                self.node.core.state().components.get(&component).is_some_and(|has_joined| has_joined.member);
+            let is_member = has_joined && !self.node.run.removed_from.contains(&component);
+            if !is_member || step <= DecommissionStep::Cordon {
+                progress.members += u32::from(is_member);
                 continue;
             }
-            if leave == Leave::Drain && self.node.is_heard() {
-                self.granted(&component, Availability::Drained);
+            if step == DecommissionStep::Drain && self.node.is_reporting() {
+                self.set_availability(&component, Availability::Drained);
             }
             let tasks = self.node.tasks.get(&component).copied();
-            match tasks.filter(|_| leave == Leave::Drain && self.node.system == System::Up) {
+            match tasks.filter(|_| step == DecommissionStep::Drain && self.node.system == OsState::Up) {
                 Some(tasks @ 1..) => {
-                    (left.members, left.workload) = (left.members + 1, left.workload + tasks);
+                    (progress.members, progress.workload) = (progress.members + 1, progress.workload + tasks);
                 }
-                _ => drop(self.node.run.left.insert(component)),
+                _ => drop(self.node.run.removed_from.insert(component)),
             }
         }
-        left
+        progress
     }
 
-    fn await_end(&mut self, component: &ComponentName) {
+    fn schedule_task_end(&mut self, component: &ComponentName) {
         let left = self.node.tasks.get(component).copied();
         if left.is_some_and(|left| left > 0) && self.node.run.ending.insert(component.clone()) {
-            let range = self.settings.pace(component).end;
-            let millis = self.dice.within(range, ("end", self.name, component, left)).max(1);
-            self.later(millis, What::TaskEnds(component.clone()));
+            let range = self.settings.behavior(component).end;
+            let millis = self.rng.within(range, ("end", self.name, component, left)).max(1);
+            self.schedule(millis, NodeEvent::EndTask(component.clone()));
         }
     }
 
-    fn task_ends(&mut self, component: &ComponentName) {
+    fn end_task(&mut self, component: &ComponentName) {
         self.node.run.ending.remove(component);
         if let Some(left) = self.node.tasks.get_mut(component) {
             *left = left.saturating_sub(1);
-            self.await_end(component);
+            self.schedule_task_end(component);
         }
     }
 
@@ -316,22 +328,23 @@ impl Scene<'_> {
             let healthy =
                 round.decision.phases.get(name).is_some_and(|progress| progress.phase == Phase::Healthy);
             // Nothing would observe further runs of a healthy component's health checks.
-            if checks.next.is_some() || (healthy && !component.checks.iter().any(|check| check.for_changes)) {
+            if checks.next.is_some() || (healthy && !component.checks.iter().any(|check| check.upgrade_gate))
+            {
                 continue;
             }
             let duration =
-                self.dice.within(self.settings.pace(name).check, ("check", self.name, name, 0_u32));
-            let millis = match round.facts.components.get(name).filter(|held| !held.checks.is_empty()) {
+                self.rng.within(self.settings.behavior(name).check, ("check", self.name, name, 0_u32));
+            let millis = match round.facts.components.get(name).filter(|state| !state.checks.is_empty()) {
                 None => duration,
-                Some(_) if healthy => CHECK_CALMLY_MS,
-                Some(_) => duration.max(CHECK_AGAIN_MS),
+                Some(_) if healthy => HEALTHY_CHECK_INTERVAL_MS,
+                Some(_) => duration.max(FAILING_CHECK_INTERVAL_MS),
             };
             if millis == 0 {
                 self.check(name);
                 checked = true;
             } else {
                 checks.next = Some(self.now.plus(millis));
-                self.later(millis, What::Checks(name.clone()));
+                self.schedule(millis, NodeEvent::RunChecks(name.clone()));
             }
         }
         checked
@@ -342,16 +355,16 @@ impl Scene<'_> {
         let at = self.node.clock(self.now);
         let component = self.node.core.manifest().and_then(|m| m.components.iter().find(|c| c.name == *name));
         let (Some(component), Some(checks)) = (component, self.node.run.checks.get_mut(name)) else { return };
-        let pace = self.settings.pace(name);
-        let broken =
-            pace.broken_on.contains(self.name) || pace.breaks_with.iter().any(|text| reads(component, text));
-        let alarmed = pace.alarmed_on.contains(self.name);
+        let behavior = self.settings.behavior(name);
+        let broken = behavior.broken_on.contains(self.name)
+            || behavior.breaks_with.iter().any(|text| config_contains(component, text));
+        let alarmed = behavior.alarmed_on.contains(self.name);
         let previous = checks.results_of(component);
         let was_healthy = component
             .health_checks()
             .all(|check| previous.get(&check.name).is_some_and(|result| result.verdict == Verdict::Ok));
         let results = component.checks.iter().map(|check| {
-            let (verdict, seen) = match check.for_changes {
+            let (verdict, output) = match check.upgrade_gate {
                 true if alarmed => (Verdict::Critical, "simulated: an alarm"),
                 false if broken => (Verdict::Critical, "simulated: broken"),
                 _ => (Verdict::Ok, "ok"),
@@ -360,21 +373,21 @@ impl Scene<'_> {
                 .get(&check.name)
                 .filter(|result| result.verdict == verdict)
                 .map_or(at, |result| result.since);
-            (check.clone(), CheckResult { verdict, since, at, seen: seen.to_owned(), leads: false })
+            (check.clone(), CheckResult { verdict, since, at, output: output.to_owned(), is_leader: false })
         });
         (checks.next, checks.results) = (None, results.collect());
         if !broken && !was_healthy {
-            self.note(|| Happened::Healthy(name.clone()));
+            self.log_event(|| SimEventKind::Healthy(name.clone()));
         }
     }
 
     /// Updates the status, and sends it to the masters if it has changed.
     fn publish(&mut self, round: Option<&Round>, problem: Option<String>) {
         let now = self.node.clock(self.now);
-        let Node { core, files, given_up, run, .. } = &mut *self.node;
+        let Node { core, files, failed_agent_update: given_up, run, .. } = &mut *self.node;
         let Some(status) = &mut run.status else { return };
         let changed = update_status(status, problem, now, |status| {
-            status.given_up.clone_from(given_up);
+            status.failed_agent_update.clone_from(given_up);
             match round {
                 Some(round) => core.write_status(round, status, now),
                 None => status.blobs.clone_from(&files.blobs),
@@ -383,31 +396,31 @@ impl Scene<'_> {
         if !changed || run.reporting {
             return;
         }
-        let millis = self.dice.within(self.settings.latency.report, ("report", self.name, status.sequence));
+        let millis = self.rng.within(self.settings.latency.report, ("report", self.name, status.sequence));
         if millis == 0 {
-            return self.says();
+            return self.report_status();
         }
         run.reporting = true;
-        self.later(millis, What::Says);
+        self.schedule(millis, NodeEvent::ReportStatus);
     }
 
-    /// Its word is heard.
-    pub(crate) fn says(&mut self) {
+    /// Delivers the node's status to the masters, if it can reach them.
+    pub(crate) fn report_status(&mut self) {
         self.node.run.reporting = false;
-        if !self.node.is_heard() {
+        if !self.node.is_reporting() {
             return;
         }
-        self.node.run.said = self.around.tell(self.name, self.node.run.said);
+        self.node.run.reported_version = self.peers.record_update(self.name, self.node.run.reported_version);
     }
 
-    fn note(&mut self, what: impl FnOnce() -> Happened) {
-        if let Some(record) = self.record {
-            record.push(Happening { at: self.now, node: self.name.clone(), what: what() });
+    fn log_event(&mut self, event: impl FnOnce() -> SimEventKind) {
+        if let Some(record) = self.event_log {
+            record.push(SimEvent { at: self.now, node: self.name.clone(), kind: event() });
         }
     }
 }
 
-/// Whether the component's process reads `text` in its config.
-fn reads(component: &ComponentManifest, text: &str) -> bool {
+/// Whether any config file of the component contains `text`.
+fn config_contains(component: &ComponentManifest, text: &str) -> bool {
     component.config.values().any(|file| file.contains(text))
 }

@@ -1,97 +1,99 @@
-//! What tests ask of a world: whether there is two of anything, whether anything is left, and what happened when.
+//! The event log and audit that tests use to find duplicate resources, leaked resources and events in the
+//! wrong order.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_agent_core::Action;
-use castrum_model::availability::{Availability, Leave};
+use castrum_model::availability::{Availability, DecommissionStep};
 use castrum_model::keys::Credentials;
 use castrum_model::membership::MemberChange;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
 
-use crate::faults::Trouble;
+use crate::faults::NodeFaults;
 
-/// Something that happened in a world, for tests that hold a run to its promises.
+/// An entry in the simulator's event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Happening {
-    /// When.
+pub struct SimEvent {
+    /// The simulated time of the event.
     pub at: Timestamp,
-    /// On which node.
+    /// The affected node.
     pub node: NodeName,
-    /// What.
-    pub what: Happened,
+    /// The kind of event.
+    pub kind: SimEventKind,
 }
 
-/// The kinds of things that happen.
+/// The kinds of events in the event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Happened {
-    /// Its machine was made.
-    Made,
-    /// An installer admitted it: it has its first certificate.
-    Admitted,
-    /// It lost its power, or its machine is gone.
-    Off,
-    /// Its machine was switched on again.
-    On,
-    /// Its machine is gone with all on it; whether an installer removed it.
-    Gone(bool),
-    /// The process of a component ended.
+pub enum SimEventKind {
+    /// The node's machine was created.
+    Created,
+    /// The CLI approved the node's join request, and the node has its first certificate.
+    JoinApproved,
+    /// The machine lost power or was deleted.
+    PoweredOff,
+    /// The machine was powered on again.
+    PoweredOn,
+    /// The machine and its disks are gone. The flag is `true` if the CLI deleted it, and `false` if it was
+    /// lost.
+    Deleted(bool),
+    /// A component's process crashed.
     Crashed(ComponentName),
-    /// It hangs or is paused; or it goes on.
+    /// The node hung or was paused (`true`), or resumed (`false`).
     Frozen(bool),
-    /// Something is wrong with it from now on, or nothing any more.
-    Troubled(Trouble),
-    /// The masters took a manifest for the node, with these components.
+    /// The node's injected faults changed.
+    FaultsChanged(NodeFaults),
+    /// The masters accepted a manifest for the node, with this generation and these components.
     Published(u64, Vec<ComponentName>),
-    /// The masters took a manifest of this generation that is for another machine of the name.
-    PublishedForAnother(u64),
-    /// The node took up the manifest of this generation.
-    TookUp(u64),
-    /// What its agent shows and trusts from now on.
-    Equipped(Arc<Credentials>),
-    /// A process that runs is about to be replaced: what it was started with, and what the next one is started with.
+    /// The masters accepted a manifest of this generation for a different machine with the node's name.
+    PublishedForOtherMachine(u64),
+    /// The node accepted the manifest of this generation.
+    ManifestAccepted(u64),
+    /// The agent installed these credentials.
+    CredentialsInstalled(Arc<Credentials>),
+    /// A running process is about to be restarted, with its old and its new process digest.
     Restarting(ComponentName, Option<Digest>, Digest),
     /// A process is about to be started.
     Starting(ComponentName),
     /// An action of the agent failed, with this error.
     Failed(Action, String),
-    /// A process was started, or restarted with something new to read.
+    /// A process was started or restarted.
     Started(ComponentName),
-    /// The node became a member, by founding or by joining.
-    Joined(ComponentName, Joining),
-    /// An agent was put in the place of another, which comes back if this one does not come up.
-    Succeeded(Digest),
-    /// A master made the node available in what a component is for, or not.
-    Granted(ComponentName, Availability),
-    /// A master saw it off, so far.
-    SeenOff(Leave),
-    /// It changed the members of a component: what became of which node, at which address.
-    Seated(ComponentName, MemberChange, NodeName, IpAddr),
+    /// The node bootstrapped or joined a component's cluster.
+    Joined(ComponentName, JoinMode),
+    /// The agent attempted an update to this binary. The old agent resumes if the new one fails to start.
+    AgentUpdateAttempted(Digest),
+    /// A master set the node's availability in a component.
+    AvailabilitySet(ComponentName, Availability),
+    /// A master completed this decommissioning step for the node.
+    Decommissioned(DecommissionStep),
+    /// The node added, promoted or removed the member with this name and address.
+    MembersChanged(ComponentName, MemberChange, NodeName, IpAddr),
     /// Every check of a component is ok, for the first time since its process was started.
     Healthy(ComponentName),
 }
 
 /// How a node became a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Joining {
-    /// It founded the membership.
-    Founded,
-    /// It joined through the founder.
+pub enum JoinMode {
+    /// The node bootstrapped the cluster.
+    Bootstrapped,
+    /// The node joined an existing cluster.
     Joined,
 }
 
-/// A count of the things that must never be.
+/// Invariant violations and resource counts of a simulated world.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Audit {
-    /// Resources of which there is more than one, with their number.
+    /// Resources that exist more than once, with their count.
     pub duplicates: BTreeMap<ResourcePath, usize>,
-    /// Memberships that were founded more than once, with the founders.
-    pub founded_twice: BTreeMap<ComponentName, Vec<NodeName>>,
+    /// Components whose cluster was bootstrapped more than once, with the bootstrap nodes.
+    pub bootstrapped_twice: BTreeMap<ComponentName, Vec<NodeName>>,
     /// How many resources exist.
     pub resources: usize,
-    /// How many were ever made.
-    pub made: u64,
+    /// How many resources were ever created.
+    pub created: u64,
     /// How many agents run.
     pub agents: usize,
 }

@@ -4,48 +4,48 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::{ComponentName, Digest, NodeName, Timestamp};
 
-/// Something that happens to a node.
+/// An event that is scheduled for a node.
 #[derive(Debug, Clone)]
-pub(crate) enum What {
+pub(crate) enum NodeEvent {
     Booted,
-    Hangs,
-    Joins,
-    /// It asks the masters for its manifest.
-    Pulls,
-    /// Another agent takes over, or tries to.
-    Succeeds(Digest),
+    Hang,
+    RequestJoin,
+    /// The node requests its manifest from the masters.
+    PullManifest,
+    /// The agent attempts an update to this binary.
+    UpdateAgent(Digest),
     /// The job with this ID ends.
-    Ends(u64),
+    FinishJob(u64),
     /// The checks of a component return a result.
-    Checks(ComponentName),
+    RunChecks(ComponentName),
     /// A task of a component's workload ends on a drained node.
-    TaskEnds(ComponentName),
+    EndTask(ComponentName),
     /// The agent's wake-up time has come.
-    Decides,
-    /// Its status reaches the masters.
-    Says,
+    Wake,
+    /// The node's status reaches the masters.
+    ReportStatus,
 }
 
 /// An event with its target.
 #[derive(Debug, Clone)]
-pub(crate) struct Due {
+pub(crate) struct ScheduledEvent {
     pub(crate) node: NodeName,
     /// The event is dropped if the machine has lost power or was replaced since.
-    pub(crate) life: u64,
-    pub(crate) what: What,
+    pub(crate) boot_count: u64,
+    pub(crate) event: NodeEvent,
 }
 
 /// The future events of all nodes.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Agenda {
-    entries: BTreeMap<(Timestamp, u64), Due>,
+pub(crate) struct EventQueue {
+    entries: BTreeMap<(Timestamp, u64), ScheduledEvent>,
     count: u64,
 }
 
-impl Agenda {
-    pub(crate) fn add(&mut self, at: Timestamp, node: &NodeName, life: u64, what: What) {
+impl EventQueue {
+    pub(crate) fn add(&mut self, at: Timestamp, node: &NodeName, boot_count: u64, event: NodeEvent) {
         self.count += 1;
-        self.entries.insert((at, self.count), Due { node: node.clone(), life, what });
+        self.entries.insert((at, self.count), ScheduledEvent { node: node.clone(), boot_count, event });
     }
 
     /// The time of the next event.
@@ -54,7 +54,7 @@ impl Agenda {
     }
 
     /// Removes the next event, if it is due at `now`.
-    pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<(Timestamp, Due)> {
+    pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<(Timestamp, ScheduledEvent)> {
         let ((at, _), due) = self.entries.first_entry().filter(|entry| entry.key().0 <= now)?.remove_entry();
         Some((at, due))
     }

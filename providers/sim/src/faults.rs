@@ -1,20 +1,21 @@
 //! Faults of a running node: of its network, its disk and its clock, and in what it serves to other nodes.
 
-/// What is wrong with a node. By default nothing is.
+/// The faults injected into one node. The default is none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each can be wrong beside any other")]
-pub struct Trouble {
-    /// Nobody reaches it: it hands out nothing, and takes no calls.
+#[expect(clippy::struct_excessive_bools, reason = "the faults are independent")]
+pub struct NodeFaults {
+    /// Inbound connections fail, so the node serves no blobs and no requests.
     pub unreachable: bool,
-    /// It reaches nobody: it fetches nothing and hears of no manifest, and only who reaches it hears of it.
+    /// Outbound connections fail, so the node fetches no blobs or manifests. Its status is visible only to
+    /// callers that connect to it.
     pub cut_off: bool,
-    /// Nothing more can be written to its disk.
+    /// Writes to the node's disk fail.
     pub disk_full: bool,
-    /// It serves wrong bytes, and manifests that were replaced since.
-    pub lies: bool,
-    /// How many milliseconds its clock is ahead.
+    /// The node serves corrupt blobs and superseded manifests.
+    pub serves_bad_data: bool,
+    /// How far the node's clock is ahead, in milliseconds.
     pub clock_ms: i64,
 }
 
-/// How that is said.
+/// The error message for a full disk.
 pub(crate) const DISK_FULL: &str = "simulated: no space left on the device";

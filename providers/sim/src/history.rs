@@ -3,46 +3,48 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourcePath, SiteName, Timestamp};
-use castrum_model::resource::ResourceSeen;
+use castrum_model::resource::ObservedResource;
 
-use crate::resources::{Place, Resource};
+use crate::resources::{Resource, ResourceStore};
 
-/// Every state that each resource was in, with the time since when; `None`: it was not there.
+/// The history of each resource: its states and when each began. `None` means that the resource did not
+/// exist.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Past {
+pub(crate) struct ResourceHistory {
     resources: BTreeMap<ResourcePath, Vec<(Timestamp, Option<Resource>)>>,
 }
 
-impl Past {
-    /// Remembers how `path` was until now, if nothing is known of it.
-    pub(crate) fn begin(&mut self, place: &Place, path: &ResourcePath) {
-        let known = self.resources.entry(path.clone());
-        known.or_insert_with(|| vec![(Timestamp(0), place.find(path).cloned())]);
+impl ResourceHistory {
+    /// Records the current state of `path` as its initial state, unless it already has a history.
+    pub(crate) fn record_initial(&mut self, resources: &ResourceStore, path: &ResourcePath) {
+        let entry = self.resources.entry(path.clone());
+        entry.or_insert_with(|| vec![(Timestamp(0), resources.find(path).cloned())]);
     }
 
-    /// Remembers how `path` is from `now` on.
-    pub(crate) fn note(&mut self, place: &Place, path: &ResourcePath, now: Timestamp) {
+    /// Records the state of `path` from `now` on.
+    pub(crate) fn record(&mut self, resources: &ResourceStore, path: &ResourcePath, now: Timestamp) {
         let states = self.resources.entry(path.clone()).or_default();
-        states.push((now, place.find(path).cloned()));
+        states.push((now, resources.find(path).cloned()));
     }
 
-    /// What a look shows at `now` that is as old for each resource as `age` says; what is not remembered was always as it is.
-    pub(crate) fn seen_in(
+    /// Observes a site with each resource as it was `age` milliseconds ago. Resources without a history
+    /// appear in their current state.
+    pub(crate) fn observe_site(
         &self,
-        place: &Place,
+        resources: &ResourceStore,
         site: &SiteName,
         now: Timestamp,
         age: impl Fn(&ResourcePath) -> u64,
-    ) -> BTreeMap<ResourcePath, ResourceSeen> {
-        let mut seen = place.seen_in(site, now);
+    ) -> BTreeMap<ResourcePath, ObservedResource> {
+        let mut observed = resources.observe_site(site, now);
         for (path, states) in self.resources.iter().filter(|(path, _)| path.site == *site) {
             let then = Timestamp(now.0.saturating_sub(age(path)));
             let state = states.iter().rfind(|(since, _)| *since <= then);
             match state.and_then(|(_, resource)| resource.as_ref()) {
-                Some(resource) => drop(seen.insert(path.clone(), resource.seen(path, then))),
-                None => drop(seen.remove(path)),
+                Some(resource) => drop(observed.insert(path.clone(), resource.observe(path, then))),
+                None => drop(observed.remove(path)),
             }
         }
-        seen
+        observed
     }
 }

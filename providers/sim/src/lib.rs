@@ -1,17 +1,17 @@
-//! A deterministic, seeded, in-memory place with virtual time.
+//! A deterministic, seeded, in-memory provider with virtual time, for tests, dry runs and benchmarks.
 //!
-//! It is for tests, rehearsals and benches: API limits, latencies and faults are data (a site's `settings`), and the
-//! nodes are agents in this process that run the real [`NodeMachine`](castrum_agent_core::NodeMachine) on a modelled host.
+//! API limits, latencies and faults come from the site's `settings`. Each node runs the real
+//! [`NodeMachine`](castrum_agent_core::NodeMachine) on a modelled host, inside this process.
 //!
 //! ```text
 //!   Sim (a site: Provider, Power) ──┐
-//!   SimFleet (the nodes: Fleet) ────┼──▶ World ──▶ agenda: what happens when ──▶ nodes, manifests, resources
+//!   SimFleet (the nodes: Fleet) ────┼──▶ World ──▶ event queue ──▶ nodes, manifests, resources
 //!   SimClock (the time: Clock) ─────┘
 //! ```
 //!
-//! Nothing runs in the background: whoever touches the world first lets happen what is due until now. Time is tokio's,
-//! so that on a runtime whose clock is paused ([`runtime`]) hours pass in milliseconds, and always in the same way. The
-//! same seed gives the same world; what is drawn depends on the thing it is drawn for, never on the order of draws.
+//! Nothing runs in the background: every access to the world first processes the events that are due. Time
+//! comes from tokio, so on a paused [`runtime`] hours pass in milliseconds, deterministically. Each random
+//! value depends only on the seed and on a key, never on the order of the draws.
 
 mod agent;
 mod audit;
@@ -32,10 +32,12 @@ mod site;
 mod state;
 mod world;
 
-pub use audit::{Audit, Happened, Happening, Joining};
+pub use audit::{Audit, JoinMode, SimEvent, SimEventKind};
 pub use clock::{EPOCH, runtime};
-pub use faults::Trouble;
+pub use faults::NodeFaults;
 pub use persistence::WorldError;
-pub use settings::{Component, Faults, Lane, Latencies, Limit, Range, Settings, SettingsError, validate};
+pub use settings::{
+    CallClass, ComponentBehavior, Faults, Latencies, Range, RateLimit, Settings, SettingsError, validate,
+};
 pub use site::{Sim, SimError};
 pub use world::World;

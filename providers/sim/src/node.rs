@@ -11,25 +11,25 @@ use castrum_agent_core::{
 use castrum_model::boot::{BOOT_FILE, BootConfig};
 use castrum_model::manifest::{Check, ComponentManifest, Manifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
-use castrum_model::status::{CheckResult, GivenUp, NodeStatus};
+use castrum_model::status::{CheckResult, FailedAgentUpdate, NodeStatus};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::events::What;
-use crate::faults::Trouble;
+use crate::events::NodeEvent;
+use crate::faults::NodeFaults;
 
 /// One node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub(crate) machine: ResourcePath,
     pub(crate) role: Role,
-    /// What its boot data lets it join with; `None` if the installer brings the agent.
+    /// The boot config from the node's user data; `None` if the CLI installs the agent over SSH.
     pub(crate) boot: Option<BootConfig>,
-    pub(crate) system: System,
-    pub(crate) agent: Agent,
-    /// Paused from outside, which the place can tell.
+    pub(crate) system: OsState,
+    pub(crate) agent: AgentState,
+    /// Whether the machine is paused. The provider reports this.
     pub(crate) paused: bool,
-    /// Hung, which nobody outside can tell.
+    /// Whether the machine hangs. The provider still reports it as running.
     pub(crate) hung: bool,
     /// The agent's state machine.
     #[serde(serialize_with = "save_core", deserialize_with = "load_core")]
@@ -39,33 +39,33 @@ pub(crate) struct Node {
     pub(crate) units: BTreeMap<ComponentName, Unit>,
     /// The tasks that are left of each component in which the node is drained.
     pub(crate) tasks: BTreeMap<ComponentName, u32>,
-    /// The agent that runs.
+    /// The digest of the running agent binary.
     #[serde(default)]
-    pub(crate) program: Option<Digest>,
-    /// The one that was tried before and did not come up.
+    pub(crate) agent_binary: Option<Digest>,
+    /// The last agent update that failed.
     #[serde(default)]
-    pub(crate) given_up: Option<GivenUp>,
-    /// When its agent last spoke, if it does not speak now.
-    pub(crate) silent_since: Timestamp,
+    pub(crate) failed_agent_update: Option<FailedAgentUpdate>,
+    /// The time of the last heartbeat. Valid only while the node is not reporting.
+    pub(crate) last_heartbeat: Timestamp,
     #[serde(skip)]
-    pub(crate) trouble: Trouble,
+    pub(crate) faults: NodeFaults,
     #[serde(skip)]
-    pub(crate) run: Run,
+    pub(crate) run: VolatileState,
 }
 
-/// How far the operating system is.
+/// The state of the operating system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum System {
+pub(crate) enum OsState {
     Off,
     Booting,
     Up,
 }
 
-/// How far the agent is.
+/// The state of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Agent {
+pub(crate) enum AgentState {
     Absent,
-    /// It runs, and has no certificate yet.
+    /// The agent is running and has no certificate yet.
     Joining,
     Running,
 }
@@ -149,31 +149,31 @@ impl Checks {
     }
 }
 
-/// What ends with the process that simulates.
+/// The state of a node that is not saved to the world's file.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Run {
-    /// Tells what was planned for this life of the machine from what was planned for an earlier one.
-    pub(crate) life: u64,
+pub(crate) struct VolatileState {
+    /// Changes with every power loss and replacement, so that events scheduled before then are dropped.
+    pub(crate) boot_count: u64,
     /// The actions in progress, by ID.
     pub(crate) jobs: BTreeMap<u64, Job>,
     pub(crate) last_job: u64,
     pub(crate) checks: BTreeMap<ComponentName, Checks>,
-    /// The components that let go of it for good. It does not know.
-    pub(crate) left: BTreeSet<ComponentName>,
-    /// The components of which workload is about to end.
+    /// The components from which a master has removed this node. The node's agent is not informed.
+    pub(crate) removed_from: BTreeSet<ComponentName>,
+    /// The components for which the end of a task is scheduled.
     pub(crate) ending: BTreeSet<ComponentName>,
     pub(crate) wake_at: Option<Timestamp>,
-    /// The agent that is to succeed the one that runs.
-    pub(crate) successor: Option<Digest>,
-    /// What came due while it was frozen.
-    pub(crate) deferred: Vec<What>,
-    /// What it says of itself; heard by others once it is `said`.
+    /// The agent binary of the update in progress.
+    pub(crate) pending_agent: Option<Digest>,
+    /// Events that came due while the node was frozen.
+    pub(crate) deferred: Vec<NodeEvent>,
+    /// The agent's current status. The masters see it once it has been reported.
     pub(crate) status: Option<NodeStatus>,
     pub(crate) reporting: bool,
-    /// The version of its last heard word.
-    pub(crate) said: u64,
-    /// When it was admitted.
-    pub(crate) admitted_at: Timestamp,
+    /// The version at which the node's last status reached the masters.
+    pub(crate) reported_version: u64,
+    /// When the node's join request was approved.
+    pub(crate) joined_at: Timestamp,
 }
 
 impl Node {
@@ -182,25 +182,25 @@ impl Node {
         machine: ResourcePath,
         role: Role,
         incarnation: String,
-        boot_data: Option<&str>,
+        user_data: Option<&str>,
     ) -> Self {
         Self {
             machine,
             role,
-            boot: boot_data.and_then(boot_config),
-            system: System::Booting,
-            agent: Agent::Absent,
+            boot: user_data.and_then(boot_config),
+            system: OsState::Booting,
+            agent: AgentState::Absent,
             paused: false,
             hung: false,
             core: NodeMachine::new(Identity { name, incarnation }, NodeState::default()),
             files: NodeFacts::default(),
             units: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            program: None,
-            given_up: None,
-            silent_since: Timestamp(0),
-            trouble: Trouble::default(),
-            run: Run::default(),
+            agent_binary: None,
+            failed_agent_update: None,
+            last_heartbeat: Timestamp(0),
+            faults: NodeFaults::default(),
+            run: VolatileState::default(),
         }
     }
 
@@ -208,31 +208,31 @@ impl Node {
         self.paused || self.hung
     }
 
-    /// Whether its agent works and speaks.
-    pub(crate) fn is_awake(&self) -> bool {
-        self.agent == Agent::Running && self.system == System::Up && !self.is_frozen()
+    /// Whether the agent is running and the machine is not frozen.
+    pub(crate) fn is_running(&self) -> bool {
+        self.agent == AgentState::Running && self.system == OsState::Up && !self.is_frozen()
     }
 
-    /// Whether it speaks, and somebody hears it: a master is heard by whoever reaches it.
-    pub(crate) fn is_heard(&self) -> bool {
-        let reached = self.role == Role::Master && !self.trouble.unreachable;
-        self.is_awake() && (!self.trouble.cut_off || reached)
+    /// Whether the node's status reaches the CLI. A master needs only inbound connectivity for that.
+    pub(crate) fn is_reporting(&self) -> bool {
+        let reached = self.role == Role::Master && !self.faults.unreachable;
+        self.is_running() && (!self.faults.cut_off || reached)
     }
 
-    /// What its own clock shows.
+    /// The time on the node's own clock.
     pub(crate) fn clock(&self, now: Timestamp) -> Timestamp {
-        Timestamp(now.0.saturating_add_signed(self.trouble.clock_ms))
+        Timestamp(now.0.saturating_add_signed(self.faults.clock_ms))
     }
 
     /// Cuts the power: processes and memory are lost, and disks are kept.
     pub(crate) fn lose_power(&mut self) {
-        self.system = System::Off;
+        self.system = OsState::Off;
         (self.paused, self.hung) = (false, false);
         for unit in self.units.values_mut() {
             (unit.state, unit.started_since_boot) = (UnitState::Inactive, false);
         }
         self.tasks.values_mut().for_each(|tasks| *tasks = 0);
-        self.run.life += 1;
+        self.run.boot_count += 1;
         self.run.reporting = false;
         self.run.jobs.clear();
         self.run.deferred.clear();
@@ -243,7 +243,7 @@ impl Node {
     pub(crate) fn start_agent(&mut self, cluster: &ClusterId, now: Timestamp) {
         self.run.jobs.retain(|_, job| job.action.starts());
         self.run.checks.clear();
-        (self.run.wake_at, self.run.successor) = (None, None);
+        (self.run.wake_at, self.run.pending_agent) = (None, None);
 
         // Statuses are ordered by the start time of their process, and several simulated processes can start in one instant.
         let (last, mut started_at) = (self.run.status.take(), self.clock(now));
@@ -253,9 +253,9 @@ impl Node {
             started_at = last.started_at.plus(1);
         }
         let identity = self.core.backend().clone();
-        let boot_id = format!("{}-{}", identity.incarnation, self.run.life);
+        let boot_id = format!("{}-{}", identity.incarnation, self.run.boot_count);
         let initial = NodeStatus {
-            agent: self.program.clone(),
+            agent: self.agent_binary.clone(),
             credentials: self.files.credentials.clone(),
             ..initial_status(
                 cluster.clone(),
@@ -304,7 +304,7 @@ fn snapshot(unit: Option<&Unit>) -> UnitSnapshot {
     let state = unit.map_or(UnitState::Inactive, |unit| unit.state);
     UnitSnapshot {
         state,
-        words: format!("{state:?}").to_lowercase(),
+        description: format!("{state:?}").to_lowercase(),
         invocation: unit.filter(|unit| unit.started_since_boot).map(|unit| unit.starts.to_string()),
         since: unit.map(|unit| unit.since).unwrap_or_default(),
         ..UnitSnapshot::default()

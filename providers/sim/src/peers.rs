@@ -5,52 +5,52 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 
 use crate::node::Node;
-use crate::quorum::Bench;
+use crate::quorum::Quorum;
 
-/// What nodes see of each other.
+/// The shared state that nodes can see of each other.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Around {
-    /// The masters whose agents work, with the blobs that each serves.
+pub(crate) struct Peers {
+    /// The reachable masters, with the blobs that each serves.
     pub(crate) masters: BTreeMap<NodeName, BTreeSet<Digest>>,
-    /// The nodes that answer for their membership of each component.
+    /// The reachable members of each component.
     pub(crate) members: BTreeMap<ComponentName, BTreeSet<NodeName>>,
-    /// The members of what masters are asked to change the members of.
-    pub(crate) benches: BTreeMap<ComponentName, Bench>,
-    /// The masters that reach others and are reached.
+    /// The voters and learners of each quorum component.
+    pub(crate) quorums: BTreeMap<ComponentName, Quorum>,
+    /// The masters with both inbound and outbound connectivity.
     pub(crate) connected: BTreeSet<NodeName>,
-    /// Who founded each membership; more than one is a mistake.
-    pub(crate) founders: BTreeMap<ComponentName, Vec<NodeName>>,
-    /// The nodes that wait to be admitted.
+    /// The nodes that bootstrapped each component's cluster. More than one is a bug.
+    pub(crate) bootstrap_nodes: BTreeMap<ComponentName, Vec<NodeName>>,
+    /// The nodes whose join request is pending.
     pub(crate) waiting: BTreeSet<NodeName>,
-    /// The newest version of anything that is told, and whose word has which.
+    /// A counter that orders all updates. `updates` maps each version to the node that it concerns.
     pub(crate) version: u64,
-    pub(crate) words: BTreeMap<u64, NodeName>,
-    /// Who was admitted at which version. That is known at once, and their first word comes later.
-    pub(crate) admitted: BTreeMap<u64, NodeName>,
+    pub(crate) updates: BTreeMap<u64, NodeName>,
+    /// Approved joins by version. The CLI learns of a join at once, before the node's first status.
+    pub(crate) approved_joins: BTreeMap<u64, NodeName>,
 }
 
-impl Around {
+impl Peers {
     pub(crate) fn serves(&self, digest: &Digest) -> bool {
         self.masters.values().any(|blobs| blobs.contains(digest))
     }
 
-    /// Gives out the next version, at which `node` has something to tell.
-    pub(crate) fn tell(&mut self, node: &NodeName, before: u64) -> u64 {
-        self.words.remove(&before);
+    /// Records an update for `node` in place of the one at version `before`, and returns the new version.
+    pub(crate) fn record_update(&mut self, node: &NodeName, before: u64) -> u64 {
+        self.updates.remove(&before);
         self.version += 1;
-        self.words.insert(self.version, node.clone());
+        self.updates.insert(self.version, node.clone());
         self.version
     }
 
-    /// A master serves the blobs that it has, to whoever reaches it; of one that lies nobody takes any.
+    /// Makes a reachable master's blobs available. Nodes accept no blobs from a master that serves bad data.
     pub(crate) fn serve(&mut self, name: &NodeName, node: &Node) {
-        if node.role == Role::Master && !node.trouble.unreachable {
-            let blobs = if node.trouble.lies { BTreeSet::new() } else { node.files.blobs.clone() };
+        if node.role == Role::Master && !node.faults.unreachable {
+            let blobs = if node.faults.serves_bad_data { BTreeSet::new() } else { node.files.blobs.clone() };
             self.masters.insert(name.clone(), blobs);
         }
     }
 
-    /// Forgets what a node answered for.
+    /// Marks a node as no longer reachable as a master or a member.
     pub(crate) fn forget(&mut self, node: &NodeName) {
         self.masters.remove(node);
         self.connected.remove(node);

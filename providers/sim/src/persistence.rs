@@ -13,169 +13,172 @@ use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourceKind, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::node::{Agent, Node, System};
-use crate::quorum::Bench;
-use crate::resources::Place;
-use crate::state::{Held, State};
+use crate::node::{AgentState, Node, OsState};
+use crate::quorum::Quorum;
+use crate::resources::ResourceStore;
+use crate::state::{StoredManifest, WorldState};
 
-/// Why a world cannot be kept in its file.
+/// Why a world cannot be loaded from its file.
 #[derive(Debug, thiserror::Error)]
 pub enum WorldError {
     /// The file cannot be read.
-    #[error("cannot read `{}`", path.display())]
+    #[error("failed to read `{}`", path.display())]
     Read {
-        /// Which.
+        /// The world's file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The file cannot be understood.
-    #[error("cannot understand `{}`", path.display())]
+    /// The file cannot be parsed.
+    #[error("failed to parse `{}`", path.display())]
     Parse {
-        /// Which.
+        /// The world's file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// The file holds another cluster.
-    #[error("`{}` holds the world of the cluster {cluster}", path.display())]
+    /// The file belongs to another cluster.
+    #[error("`{}` contains the simulation state of another cluster ({cluster})", path.display())]
     OtherCluster {
-        /// Which.
+        /// The world's file.
         path: PathBuf,
-        /// The cluster in it.
+        /// The cluster that the file belongs to.
         cluster: ClusterId,
     },
-    /// Two sites of one cluster share one world, and it can be in one file only.
-    #[error("another simulated site keeps the same world in `{}`", path.display())]
+    /// Two sites of one cluster name different files, although they share one world.
+    #[error("another simulated site of this cluster saves its state in `{}`; use the same `state` for all sites", path.display())]
     OtherFile {
-        /// That of the other site.
+        /// The file that the other site names.
         path: PathBuf,
     },
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct SavedWorld {
     format_version: u32,
     cluster: ClusterId,
     time: Timestamp,
-    place: Place,
+    resources: ResourceStore,
     nodes: BTreeMap<NodeName, Node>,
-    held: BTreeMap<NodeName, Arc<Manifest>>,
-    founders: BTreeMap<ComponentName, Vec<NodeName>>,
+    manifests: BTreeMap<NodeName, Arc<Manifest>>,
+    bootstrap_nodes: BTreeMap<ComponentName, Vec<NodeName>>,
     #[serde(default)]
-    benches: BTreeMap<ComponentName, Bench>,
+    quorums: BTreeMap<ComponentName, Quorum>,
 }
 
 /// Writes the world to its file.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct WorldFile {
     path: PathBuf,
     written: Option<Instant>,
     took: Duration,
 }
 
-/// Of all time, at most the twentieth part is spent on writing.
-const PAUSE: u32 = 20;
+/// The pause between two saves, as a multiple of the last save's duration. This limits saving to about 5% of
+/// the run time.
+const SAVE_PAUSE_FACTOR: u32 = 20;
 
-impl Keeper {
-    /// Opens the file, and puts what it holds into `state`. The time at which that goes on, if there was any.
-    pub(crate) fn open(path: PathBuf, state: &mut State) -> Result<(Self, Option<Timestamp>), WorldError> {
-        let keeper = Self { path: path.clone(), written: None, took: Duration::ZERO };
+impl WorldFile {
+    /// Opens the file and loads it into `state`. Also returns the saved time, if the file exists.
+    pub(crate) fn open(
+        path: PathBuf,
+        state: &mut WorldState,
+    ) -> Result<(Self, Option<Timestamp>), WorldError> {
+        let file = Self { path: path.clone(), written: None, took: Duration::ZERO };
         let text = match fs::read(&path) {
             Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((keeper, None)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((file, None)),
             Err(source) => return Err(WorldError::Read { path, source }),
         };
-        let kept: Kept = match serde_json::from_slice(&text) {
-            Ok(kept) => kept,
+        let saved: SavedWorld = match serde_json::from_slice(&text) {
+            Ok(saved) => saved,
             Err(source) => return Err(WorldError::Parse { path, source }),
         };
-        if kept.cluster != state.cluster {
-            return Err(WorldError::OtherCluster { path, cluster: kept.cluster });
+        if saved.cluster != state.cluster {
+            return Err(WorldError::OtherCluster { path, cluster: saved.cluster });
         }
-        let time = kept.time;
-        kept.restore(state);
-        Ok((keeper, Some(time)))
+        let time = saved.time;
+        saved.restore(state);
+        Ok((file, Some(time)))
     }
 
-    pub(crate) fn is_of(&self, path: &Path) -> Result<(), WorldError> {
+    pub(crate) fn check_same_path(&self, path: &Path) -> Result<(), WorldError> {
         if self.path == path { Ok(()) } else { Err(WorldError::OtherFile { path: self.path.clone() }) }
     }
 
-    /// Writes the world, unless it was written a moment ago. At the end it is always written.
-    pub(crate) fn save(&mut self, state: &State, at_last: bool) {
-        if !at_last && self.written.is_some_and(|at| at.elapsed() < self.took * PAUSE) {
+    /// Saves the world, unless it was saved very recently and `force` is not set.
+    pub(crate) fn save(&mut self, state: &WorldState, force: bool) {
+        if !force && self.written.is_some_and(|at| at.elapsed() < self.took * SAVE_PAUSE_FACTOR) {
             return;
         }
-        let begun = Instant::now();
+        let start = Instant::now();
         if let Err(error) = self.write(state) {
-            tracing::warn!(%error, path = %self.path.display(), "the simulated world cannot be written");
+            tracing::warn!(%error, path = %self.path.display(), "failed to save the simulation state");
         }
-        self.took = begun.elapsed();
+        self.took = start.elapsed();
         self.written = Some(Instant::now());
     }
 
-    fn write(&self, state: &State) -> io::Result<()> {
-        if state.place.resources.is_empty() {
+    fn write(&self, state: &WorldState) -> io::Result<()> {
+        if state.resources.by_path.is_empty() {
             // Nothing exists: a destroyed world leaves nothing behind.
             return match fs::remove_file(&self.path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             };
         }
-        let held = state.held.iter();
-        let kept = Kept {
+        let stored = state.stored.iter();
+        let saved = SavedWorld {
             format_version: 1,
             cluster: state.cluster.clone(),
             time: state.time,
-            place: state.place.clone(),
+            resources: state.resources.clone(),
             nodes: state.nodes.clone(),
-            held: held.map(|(n, held)| (n.clone(), Arc::clone(&held.manifest))).collect(),
-            founders: state.around.founders.clone(),
-            benches: state.around.benches.clone(),
+            manifests: stored.map(|(n, stored)| (n.clone(), Arc::clone(&stored.manifest))).collect(),
+            bootstrap_nodes: state.peers.bootstrap_nodes.clone(),
+            quorums: state.peers.quorums.clone(),
         };
-        let beside = self.path.with_extension(format!("{}.new", std::process::id()));
-        if let Some(folder) = self.path.parent() {
-            fs::create_dir_all(folder)?;
+        let temp_path = self.path.with_extension(format!("{}.new", std::process::id()));
+        if let Some(dir) = self.path.parent() {
+            fs::create_dir_all(dir)?;
         }
-        fs::write(&beside, serde_json::to_vec(&kept)?)?;
-        fs::rename(&beside, &self.path)
+        fs::write(&temp_path, serde_json::to_vec(&saved)?)?;
+        fs::rename(&temp_path, &self.path)
     }
 }
 
-impl Kept {
-    fn restore(self, state: &mut State) {
+impl SavedWorld {
+    fn restore(self, state: &mut WorldState) {
         state.time = self.time;
-        state.place = self.place;
+        state.resources = self.resources;
         state.nodes = self.nodes;
-        state.around.founders = self.founders;
-        state.around.benches = self.benches;
-        for (node, manifest) in self.held {
-            let version = state.around.tell(&node, 0);
-            state.held.insert(node, Held { manifest, version });
+        state.peers.bootstrap_nodes = self.bootstrap_nodes;
+        state.peers.quorums = self.quorums;
+        for (node, manifest) in self.manifests {
+            let version = state.peers.record_update(&node, 0);
+            state.stored.insert(node, StoredManifest { manifest, version });
         }
     }
 }
 
-/// Lets the nodes of a loaded world go on, once the rules of their site are known.
-pub(crate) fn resume(state: &mut State, site: &castrum_model::names::SiteName) {
+/// Resumes the nodes of a loaded world, once the settings of their site are known.
+pub(crate) fn resume(state: &mut WorldState, site: &castrum_model::names::SiteName) {
     let of_site = state.nodes.iter().filter(|(_, node)| {
-        node.machine.site == *site && node.machine.kind == ResourceKind::Machine && node.run.life == 0
+        node.machine.site == *site && node.machine.kind == ResourceKind::Machine && node.run.boot_count == 0
     });
     let mut names: Vec<(NodeName, Role)> = of_site.map(|(name, node)| (name.clone(), node.role)).collect();
     names.sort_by_key(|(_, role)| *role);
     for (name, _) in names {
         let Some(node) = state.nodes.get_mut(&name) else { continue };
-        node.run.life = 1;
+        node.run.boot_count = 1;
         match (node.system, node.agent) {
-            (System::Off, _) => {}
-            (System::Booting, _) | (System::Up, Agent::Joining) => state.boot(&name, 0),
-            (System::Up, Agent::Absent) => {}
-            (System::Up, Agent::Running) => {
+            (OsState::Off, _) | (OsState::Up, AgentState::Absent) => {}
+            (OsState::Booting, _) | (OsState::Up, AgentState::Joining) => state.boot(&name, 0),
+            (OsState::Up, AgentState::Running) => {
                 // Also on a frozen node, which needs an agent once it thaws.
                 node.start_agent(&state.cluster, state.time);
-                state.reappears(&name);
+                state.reconnect(&name);
             }
         }
     }

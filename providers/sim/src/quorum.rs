@@ -6,81 +6,83 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use castrum_model::manifest::MemberOrder;
+use castrum_model::manifest::MemberOperation;
 use castrum_model::membership::MemberChange;
 use castrum_model::names::NodeName;
 use serde::{Deserialize, Serialize};
 
-/// One member: another machine of the name is another.
-pub(crate) type Member = (NodeName, IpAddr);
+/// A member's name and address. A replacement machine with the same name is a different member.
+pub(crate) type MemberId = (NodeName, IpAddr);
 
 /// The members of one component.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Bench {
-    voters: BTreeSet<Member>,
-    learners: BTreeSet<Member>,
-    /// Those that have begun at some time. Who was not let in before has founded it with the others.
-    begun: BTreeSet<Member>,
-    /// The backup that all of it began anew from.
+pub(crate) struct Quorum {
+    voters: BTreeSet<MemberId>,
+    learners: BTreeSet<MemberId>,
+    /// Members that have ever started. One that starts without having been added is an initial member.
+    started: BTreeSet<MemberId>,
+    /// The ID of the restore that re-created this cluster.
     restored: Option<String>,
 }
 
-impl Bench {
-    /// A member's process was started.
-    pub(crate) fn begins(&mut self, member: Member) {
-        if self.begun.insert(member.clone()) && !self.learners.contains(&member) {
+impl Quorum {
+    /// Records that a member's process has started.
+    pub(crate) fn record_start(&mut self, member: MemberId) {
+        if self.started.insert(member.clone()) && !self.learners.contains(&member) {
             self.voters.insert(member);
         }
     }
 
-    /// A member has laid down a backup: only those that do are members of what begins with that.
-    pub(crate) fn restored(&mut self, id: &str, member: Member) {
+    /// Records that a member has restored a backup. The restored cluster contains only the members that do
+    /// so.
+    pub(crate) fn record_restore(&mut self, id: &str, member: MemberId) {
         if self.restored.as_deref() != Some(id) {
             *self = Self { restored: Some(id.to_owned()), ..Self::default() };
         }
-        self.begins(member);
+        self.record_start(member);
     }
 
-    /// Why the store does not do what it is asked for, if it does not, while those that are `connected` are.
-    pub(crate) fn refuses(
+    /// The error with which the store rejects `operation` while only `connected` masters are reachable;
+    /// `None` if it accepts.
+    pub(crate) fn rejection(
         &self,
-        order: &MemberOrder,
+        operation: &MemberOperation,
         connected: &BTreeSet<NodeName>,
     ) -> Option<&'static str> {
-        let member = (order.node.clone(), order.address);
-        let there = self.voters.iter().filter(|(name, _)| connected.contains(name)).count();
+        let member = (operation.node.clone(), operation.address);
+        let reachable = self.voters.iter().filter(|(name, _)| connected.contains(name)).count();
         let all = self.voters.len();
-        let (votes, learns) = (self.voters.contains(&member), self.learners.contains(&member));
-        let is_there = connected.contains(&member.0);
-        if there <= all / 2 {
+        let (is_voter, is_learner) = (self.voters.contains(&member), self.learners.contains(&member));
+        let is_reachable = connected.contains(&member.0);
+        if reachable <= all / 2 {
             return Some("no leader");
         }
-        match order.what {
-            MemberChange::Admit if votes || learns => None,
-            MemberChange::Admit if there < all => Some("unhealthy cluster"),
-            MemberChange::Admit if !self.learners.is_empty() => Some("too many learner members in cluster"),
-            MemberChange::Promote if !votes && !learns => Some("it is no member"),
-            MemberChange::Promote if !votes && !is_there => {
+        match operation.kind {
+            MemberChange::Add if is_voter || is_learner => None,
+            MemberChange::Add if reachable < all => Some("unhealthy cluster"),
+            MemberChange::Add if !self.learners.is_empty() => Some("too many learner members in cluster"),
+            MemberChange::Promote if !is_voter && !is_learner => Some("member not found"),
+            MemberChange::Promote if !is_voter && !is_reachable => {
                 Some("the learner is not in sync with the leader")
             }
-            MemberChange::Expel if votes && is_there && there - 1 <= (all - 1) / 2 => {
+            MemberChange::Remove if is_voter && is_reachable && reachable - 1 <= (all - 1) / 2 => {
                 Some("unhealthy cluster")
             }
             _ => None,
         }
     }
 
-    /// Does what it is asked for. Whoever is asked twice finds it done.
-    pub(crate) fn change(&mut self, order: &MemberOrder) {
-        let member = (order.node.clone(), order.address);
-        match order.what {
-            MemberChange::Admit if !self.voters.contains(&member) => drop(self.learners.insert(member)),
-            MemberChange::Admit => {}
+    /// Applies `operation`. Idempotent.
+    pub(crate) fn change(&mut self, operation: &MemberOperation) {
+        let member = (operation.node.clone(), operation.address);
+        match operation.kind {
+            MemberChange::Add if !self.voters.contains(&member) => drop(self.learners.insert(member)),
+            MemberChange::Add => {}
             MemberChange::Promote => {
                 self.learners.remove(&member);
                 self.voters.insert(member);
             }
-            MemberChange::Expel => {
+            MemberChange::Remove => {
                 self.voters.remove(&member);
                 self.learners.remove(&member);
             }

@@ -4,13 +4,13 @@ use std::hash::{Hash, Hasher};
 
 use crate::settings::Range;
 
-/// Draws for one site.
+/// The random number source of one site.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Dice {
+pub(crate) struct KeyedRng {
     seed: u64,
 }
 
-impl Dice {
+impl KeyedRng {
     pub(crate) fn new(seed: u64) -> Self {
         Self { seed }
     }
@@ -29,8 +29,8 @@ impl Dice {
         range.low + self.draw(key) % (range.high - range.low + 1)
     }
 
-    /// Whether something of this probability happens.
-    pub(crate) fn happens(self, probability: f64, key: impl Hash) -> bool {
+    /// Returns `true` with the given probability.
+    pub(crate) fn with_probability(self, probability: f64, key: impl Hash) -> bool {
         // 53 bits, as many as a double holds exactly.
         #[expect(clippy::cast_precision_loss, reason = "53 bits fit")]
         let drawn = (self.draw(key) >> 11) as f64 / (1_u64 << 53) as f64;
@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn draws_depend_on_seed_and_key_only() {
         let range = Range { low: 10, high: 20 };
-        let draws = |seed: u64| (0..50_u32).map(|n| Dice::new(seed).within(range, n)).collect::<Vec<_>>();
+        let draws = |seed: u64| (0..50_u32).map(|n| KeyedRng::new(seed).within(range, n)).collect::<Vec<_>>();
         assert_eq!(draws(1), draws(1));
         assert_ne!(draws(1), draws(2));
         assert!(draws(1).iter().all(|n| (10..=20).contains(n)));
@@ -75,9 +75,13 @@ mod tests {
     }
 
     #[test]
-    fn probabilities_are_kept() {
-        let hits = (0..10_000_u32).filter(|n| Dice::new(7).happens(0.2, n)).count();
+    fn hit_rate_matches_the_probability() {
+        let hits = (0..10_000_u32).filter(|n| KeyedRng::new(7).with_probability(0.2, n)).count();
         assert!((1_800..2_200).contains(&hits), "{hits}");
-        assert!((0..1000_u32).all(|n| !Dice::new(7).happens(0.0, n) && Dice::new(7).happens(1.0, n)));
+        assert!(
+            (0..1000_u32)
+                .all(|n| !KeyedRng::new(7).with_probability(0.0, n)
+                    && KeyedRng::new(7).with_probability(1.0, n))
+        );
     }
 }

@@ -3,35 +3,35 @@
 use castrum_model::names::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// How many calls a place takes.
+/// The parameters of a token bucket for API calls.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Limit {
-    /// How many calls may come at once.
+pub struct RateLimit {
+    /// The burst size.
     pub capacity: u32,
-    /// How many more may come each second.
+    /// The sustained rate, in calls per second.
     pub refill_per_second: f64,
 }
 
-/// Calls that share a bucket.
+/// A class of API calls that share a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
-    /// Looking at the place.
+pub enum CallClass {
+    /// Observing the site.
     Observe,
-    /// Making or changing an image.
+    /// Creating or changing an image.
     Image,
-    /// Making or changing a network.
+    /// Creating or changing a network resource.
     Network,
-    /// Making or changing a machine.
+    /// Creating or changing a machine.
     Machine,
-    /// Removing anything.
+    /// Deleting any resource.
     Remove,
     /// Power control.
     Power,
 }
 
-impl Lane {
-    /// All of them.
+impl CallClass {
+    /// Every class.
     pub(crate) const ALL: [Self; 6] =
         [Self::Observe, Self::Image, Self::Network, Self::Machine, Self::Remove, Self::Power];
 
@@ -47,7 +47,7 @@ impl Lane {
         }
     }
 
-    /// What a call of it does, in a word.
+    /// The name of the provider operation for this class.
     pub(crate) fn verb(self) -> &'static str {
         match self {
             Self::Image | Self::Network | Self::Machine => "ensure",
@@ -56,39 +56,40 @@ impl Lane {
     }
 }
 
-/// Less than any token or millisecond that matters: sums of fractions are not exact.
-const NOTHING: f64 = 1e-6;
+/// The tolerance for floating-point rounding errors.
+const EPSILON: f64 = 1e-6;
 
-/// The bucket itself.
+/// A token bucket.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Bucket {
-    limit: Limit,
-    held: f64,
+    limit: RateLimit,
+    tokens: f64,
     at: Timestamp,
 }
 
 impl Bucket {
-    pub(crate) fn new(limit: Limit, now: Timestamp) -> Self {
-        Self { limit, held: f64::from(limit.capacity), at: now }
+    pub(crate) fn new(limit: RateLimit, now: Timestamp) -> Self {
+        Self { limit, tokens: f64::from(limit.capacity), at: now }
     }
 
-    /// Takes a token, or says in how many milliseconds there is one.
+    /// Takes a token, or returns the milliseconds until one is available.
     pub(crate) fn take(&mut self, now: Timestamp) -> Result<(), u64> {
         #[expect(clippy::cast_precision_loss, reason = "a span of virtual time is far below 2^52 ms")]
         let passed = now.since(self.at) as f64 / 1000.0;
-        self.held = (self.held + passed * self.limit.refill_per_second).min(f64::from(self.limit.capacity));
+        self.tokens =
+            (self.tokens + passed * self.limit.refill_per_second).min(f64::from(self.limit.capacity));
         self.at = self.at.max(now);
-        if self.held + NOTHING >= 1.0 {
-            self.held = (self.held - 1.0).max(0.0);
+        if self.tokens + EPSILON >= 1.0 {
+            self.tokens = (self.tokens - 1.0).max(0.0);
             return Ok(());
         }
-        let wait = (1.0 - self.held) / self.limit.refill_per_second * 1000.0;
+        let wait = (1.0 - self.tokens) / self.limit.refill_per_second * 1000.0;
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
             reason = "positive, and bounded by an hour"
         )]
-        Err((wait - NOTHING).ceil().clamp(1.0, 3_600_000.0) as u64)
+        Err((wait - EPSILON).ceil().clamp(1.0, 3_600_000.0) as u64)
     }
 }
 
@@ -97,8 +98,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_gives_what_it_holds_and_what_time_brings() {
-        let limit = Limit { capacity: 2, refill_per_second: 4.0 };
+    fn bucket_allows_a_burst_and_refills_over_time() {
+        let limit = RateLimit { capacity: 2, refill_per_second: 4.0 };
         let mut bucket = Bucket::new(limit, Timestamp(0));
         assert_eq!([bucket.take(Timestamp(0)), bucket.take(Timestamp(0))], [Ok(()), Ok(())]);
         assert_eq!(bucket.take(Timestamp(0)), Err(250));

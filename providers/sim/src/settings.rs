@@ -1,36 +1,36 @@
-//! What a blueprint says about a simulated site: seed, latencies, API limits, faults and the pace of components.
+//! The settings of a simulated site: seed, latencies, API limits, faults and component behavior.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_model::network::{Ipv4Net, parse_cidr};
-use castrum_model::resource::Property;
+use castrum_model::resource::MachineProperty;
 use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{Validation, ValidationRequest};
 use serde_json::Value;
 
-pub use crate::rate_limit::{Lane, Limit};
+pub use crate::rate_limit::{CallClass, RateLimit};
 use read::Reader;
 
 mod read;
 
-/// A span of milliseconds that a latency is drawn from.
+/// The range from which a latency is drawn, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
-    /// The shortest.
+    /// The minimum.
     pub low: u64,
-    /// The longest.
+    /// The maximum, inclusive.
     pub high: u64,
 }
 
 impl Range {
-    /// Always the same.
+    /// A constant latency.
     pub const fn exactly(millis: u64) -> Self {
         Self { low: millis, high: millis }
     }
 
-    /// Between two ends.
+    /// A latency from `low` to `high`, inclusive.
     pub const fn between(low: u64, high: u64) -> Self {
         Self { low, high }
     }
@@ -39,107 +39,110 @@ impl Range {
 /// One simulated site, as its settings describe it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Settings {
-    /// What everything is drawn from.
+    /// The seed of all random values.
     pub seed: u64,
-    /// Whether the place makes machine images of its own.
+    /// Whether the site builds machine images as resources.
     pub image: bool,
-    /// The newest image that machines start from; `None`: the place has no images of its own.
+    /// The newest provider image that machines boot from; `None` if the site offers no images.
     pub newest_image: Option<String>,
     /// The identity that the site reports, if any.
     pub account: Option<String>,
     /// The instance type of new machines. Changing it replaces them.
     pub instance_type: Option<String>,
-    /// What it cannot change of a machine that exists.
-    pub fixed: BTreeSet<Property>,
-    /// Whether it makes subnets, firewalls, addresses and all else that clouds make, and wants them before their users.
+    /// The properties that cannot be changed on an existing machine.
+    pub fixed: BTreeSet<MachineProperty>,
+    /// Whether the site has cloud resources such as subnets, firewalls and addresses, which must exist before
+    /// their dependents.
     pub cloud: bool,
-    /// The file that the world is kept in between processes; `None`: it ends with this one.
+    /// The file in which the world is saved between processes; `None` keeps it in memory only.
     pub state: Option<String>,
     /// The range that machine addresses start in. `None`: a part of 10.0.0.0/8.
     pub cidr: Option<Ipv4Net>,
-    /// How long things take.
+    /// The latency of each operation.
     pub latency: Latencies,
-    /// How many calls the place takes; `None`: any number.
-    pub bucket: Option<Limit>,
-    /// How many calls of one lane the place takes beside that; lanes that are not named take any number.
-    pub buckets: BTreeMap<Lane, Limit>,
-    /// How many machines the place has room for; `None`: any number.
+    /// The rate limit for all API calls; `None` for no limit.
+    pub bucket: Option<RateLimit>,
+    /// Additional rate limits for single classes of calls.
+    pub buckets: BTreeMap<CallClass, RateLimit>,
+    /// The machine quota; `None` for no limit.
     pub machines: Option<u64>,
-    /// What goes wrong.
+    /// The faults to inject.
     pub faults: Faults,
-    /// The pace of each component.
-    pub components: BTreeMap<ComponentName, Component>,
-    /// The pace of all others.
-    pub component: Component,
+    /// The behavior of individual components.
+    pub components: BTreeMap<ComponentName, ComponentBehavior>,
+    /// The behavior of components that are not in `components`.
+    pub component: ComponentBehavior,
 }
 
-/// How long things take, in milliseconds.
+/// The latency of each simulated operation, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latencies {
-    /// Looking at the place.
+    /// Observing the site.
     pub observe: Range,
-    /// Making an image.
+    /// Creating an image.
     pub image: Range,
-    /// Making a network.
+    /// Creating a network resource.
     pub network: Range,
-    /// Making or changing a machine.
+    /// Creating or changing a machine.
     pub machine: Range,
-    /// Removing anything.
+    /// Deleting any resource.
     pub remove: Range,
     /// Switching power.
     pub power: Range,
-    /// From power on until the machine takes logins and reads its boot data.
+    /// From power-on until the machine accepts logins and reads its user data.
     pub boot: Range,
-    /// Bringing the agent over SSH.
+    /// Installing the agent over SSH.
     pub enroll: Range,
-    /// Joining, from boot data.
+    /// Joining with the token from the user data.
     pub join: Range,
-    /// Filling a depot with one blob.
-    pub fill: Range,
-    /// Giving manifests to the masters.
+    /// Uploading one blob to a node's artifact store.
+    pub upload: Range,
+    /// Publishing manifests to the masters.
     pub publish: Range,
-    /// Until a node has a manifest that the masters hold.
+    /// Delivering a manifest from the masters to its node.
     pub deliver: Range,
-    /// Until a node's word is heard.
+    /// Delivering a node's status to the masters.
     pub report: Range,
 }
 
-/// What goes wrong in the place.
+/// The faults to inject into a site.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Faults {
-    /// The probability that a call fails before it had its effect.
+    /// The probability that a call fails before it takes effect.
     pub before: f64,
-    /// The probability that the answer of a call is lost after it had its effect.
+    /// The probability that a call takes effect but its response is lost.
     pub after: f64,
-    /// The probability that a look sees nothing.
-    pub blind: f64,
-    /// Resources, by name, that the credentials do not allow.
+    /// The probability that an observation of the site fails.
+    pub unobserved: f64,
+    /// Names of resources for which the credentials have no permission.
     pub denied: BTreeSet<String>,
-    /// How many milliseconds old what a look shows may be; drawn for each resource anew.
+    /// The maximum age of observed data in milliseconds. The age is drawn separately for each resource.
     pub stale: u64,
-    /// Resources, by name, of which no call is ever answered, nor has an effect; `observe` stands for looks.
+    /// Names of resources whose calls hang forever without effect. The name `observe` makes observations
+    /// hang.
     pub hangs: BTreeSet<String>,
-    /// Resources, by name, of which every call fails as passing trouble does.
+    /// Names of resources whose calls always fail with a transient error.
     pub dead: BTreeSet<String>,
-    /// Resources, by name, that belong to somebody else.
+    /// Names of resources that this cluster does not own.
     pub foreign: BTreeSet<String>,
-    /// Resources, by name, that something holds for ever, so that they cannot be removed.
+    /// Names of resources that are permanently in use, so that they cannot be deleted.
     pub held: BTreeSet<String>,
-    /// Resources, by name, that are shown for ever, also when they were removed.
+    /// Names of resources that stay visible after they are deleted.
     pub lingers: BTreeSet<String>,
     /// Images that no longer exist: no machine can be created from them.
     pub missing_images: BTreeSet<String>,
     /// Nodes whose machines never boot.
     pub never_boots: BTreeSet<NodeName>,
-    /// Nodes on which no agent that succeeds another comes up.
+    /// Nodes on which every agent update fails.
     pub bad_agents: BTreeSet<NodeName>,
-    /// Nodes that hang this many milliseconds after their machine was first made; nobody outside can tell.
+    /// Nodes that hang this many milliseconds after their machine is created. The provider still reports them
+    /// as running.
     pub freezes: BTreeMap<NodeName, u64>,
 }
 
-/// The pace of one component, in milliseconds.
+/// The simulated timing and faults of one component. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Component {
+pub struct ComponentBehavior {
     /// Fetching its bundle.
     pub fetch: Range,
     /// Starting its unit.
@@ -148,28 +151,28 @@ pub struct Component {
     pub check: Range,
     /// Becoming a member.
     pub join: Range,
-    /// How much workload runs on a node of it,
+    /// The number of the component's tasks on each node.
     pub tasks: u32,
-    /// and how long each of that takes to end once the node is drained.
+    /// The time that each task takes to end once the node is drained.
     pub end: Range,
     /// How often its start fails before it works.
     pub failing_starts: u32,
-    /// Nodes on which its checks never become ok.
+    /// Nodes on which the component's health checks never pass.
     pub broken_on: BTreeSet<NodeName>,
-    /// Nodes on which its checks for changes never become ok.
+    /// Nodes on which the component's upgrade gates never pass.
     pub alarmed_on: BTreeSet<NodeName>,
-    /// Texts that it does not become healthy with when they stand in its config.
+    /// Strings that make the component unhealthy if its config contains them.
     pub breaks_with: BTreeSet<String>,
-    /// Nodes on which its data cannot be replaced by that of a backup.
+    /// Nodes on which restoring the component's data fails.
     pub unrestorable_on: BTreeSet<NodeName>,
 }
 
-/// What is wrong with a site's settings, every finding at once.
+/// All problems in the settings of a simulated site.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the settings of the simulated site are not valid:\n{}", findings.join("\n"))]
+#[error("the settings of the simulated site are not valid:\n{}", problems.join("\n"))]
 pub struct SettingsError {
-    /// One line each, beginning with the place.
-    pub findings: Vec<String>,
+    /// One line per problem, starting with the path of the setting.
+    pub problems: Vec<String>,
 }
 
 impl Default for Latencies {
@@ -184,7 +187,7 @@ impl Default for Latencies {
             boot: Range::between(8_000, 15_000),
             enroll: Range::between(1_000, 2_000),
             join: Range::between(500, 1_000),
-            fill: Range::between(300, 900),
+            upload: Range::between(300, 900),
             publish: Range::between(20, 60),
             deliver: Range::between(5, 30),
             report: Range::between(5, 30),
@@ -205,7 +208,7 @@ impl Latencies {
             boot: range,
             enroll: range,
             join: range,
-            fill: range,
+            upload: range,
             publish: range,
             deliver: range,
             report: range,
@@ -213,7 +216,7 @@ impl Latencies {
     }
 }
 
-impl Default for Component {
+impl Default for ComponentBehavior {
     fn default() -> Self {
         Self {
             fetch: Range::between(200, 800),
@@ -231,8 +234,8 @@ impl Default for Component {
     }
 }
 
-impl Component {
-    /// One that takes no time.
+impl ComponentBehavior {
+    /// A component whose operations take no time.
     pub fn instant() -> Self {
         let none = Range::exactly(0);
         Self { fetch: none, start: none, check: none, join: none, end: none, ..Self::default() }
@@ -240,45 +243,45 @@ impl Component {
 }
 
 impl Settings {
-    /// Reads a site's settings. What is not known is an error.
+    /// Parses a site's settings. Unknown keys are errors.
     pub fn read(settings: &BTreeMap<String, Value>) -> Result<Self, SettingsError> {
-        let findings = RefCell::new(Vec::new());
-        let read = read_all(&mut Reader::top(settings, &findings));
-        let mut findings: Vec<String> =
-            findings.into_inner().into_iter().map(|found| found.message).collect();
-        findings.sort();
-        if findings.is_empty() { Ok(read) } else { Err(SettingsError { findings }) }
+        let problems = RefCell::new(Vec::new());
+        let read = read_all(&mut Reader::top(settings, &problems));
+        let mut problems: Vec<String> =
+            problems.into_inner().into_iter().map(|problem| problem.message).collect();
+        problems.sort();
+        if problems.is_empty() { Ok(read) } else { Err(SettingsError { problems }) }
     }
 
     /// A site where nothing takes time and nothing fails.
     pub fn instant() -> Self {
         let none = Range::exactly(0);
-        Self { latency: Latencies::all(none), component: Component::instant(), ..Self::default() }
+        Self { latency: Latencies::all(none), component: ComponentBehavior::instant(), ..Self::default() }
     }
 
-    /// How long a call of `lane` takes.
-    pub(crate) fn latency(&self, lane: Lane) -> Range {
-        match lane {
-            Lane::Observe => self.latency.observe,
-            Lane::Image => self.latency.image,
-            Lane::Network => self.latency.network,
-            Lane::Machine => self.latency.machine,
-            Lane::Remove => self.latency.remove,
-            Lane::Power => self.latency.power,
+    /// The latency of a call of `class`.
+    pub(crate) fn latency(&self, class: CallClass) -> Range {
+        match class {
+            CallClass::Observe => self.latency.observe,
+            CallClass::Image => self.latency.image,
+            CallClass::Network => self.latency.network,
+            CallClass::Machine => self.latency.machine,
+            CallClass::Remove => self.latency.remove,
+            CallClass::Power => self.latency.power,
         }
     }
 
-    /// The pace of a component.
-    pub(crate) fn pace(&self, component: &ComponentName) -> &Component {
+    /// The behavior of a component.
+    pub(crate) fn behavior(&self, component: &ComponentName) -> &ComponentBehavior {
         self.components.get(component).unwrap_or(&self.component)
     }
 }
 
 /// Checks the settings of a `sim` site.
 pub fn validate(request: &ValidationRequest) -> Validation {
-    let findings = RefCell::new(Vec::new());
-    let settings = read_all(&mut Reader::top(&request.settings, &findings));
-    let mut problems = findings.into_inner();
+    let collected = RefCell::new(Vec::new());
+    let settings = read_all(&mut Reader::top(&request.settings, &collected));
+    let mut problems = collected.into_inner();
     problems.extend(request.settings.get("cidr").and_then(|cidr| check_prefix("cidr", cidr, 8..=24)));
     for name in ["zones", "gateways"] {
         if request.settings.contains_key(name) && !settings.cloud {
@@ -290,37 +293,37 @@ pub fn validate(request: &ValidationRequest) -> Validation {
 }
 
 fn read_all(top: &mut Reader<'_>) -> Settings {
-    let known = Settings::default();
-    // These are read by whoever resolves the blueprint.
+    let defaults = Settings::default();
+    // Blueprint resolution reads these keys, not the provider.
     for key in ["zones", "gateways"] {
         let _ = top.take(key);
     }
     let component = top
-        .within("component")
-        .map_or(known.component, |mut r| read_component(&mut r, &Component::default()));
+        .nested("component")
+        .map_or(defaults.component, |mut r| read_component(&mut r, &ComponentBehavior::default()));
     let mut components = BTreeMap::new();
     for (name, mut reader) in top.named("components") {
         components.insert(name, read_component(&mut reader, &component));
     }
     let settings = Settings {
-        seed: top.whole("seed").unwrap_or(known.seed),
-        image: top.flag("image").unwrap_or(known.image),
+        seed: top.integer("seed").unwrap_or(defaults.seed),
+        image: top.flag("image").unwrap_or(defaults.image),
         newest_image: top.text("newestImage"),
         account: top.text("account"),
         instance_type: top.text("instanceType"),
         fixed: top.list("fixed"),
-        cloud: top.flag("cloud").unwrap_or(known.cloud),
+        cloud: top.flag("cloud").unwrap_or(defaults.cloud),
         state: top.text("state"),
         cidr: top.take("cidr").and_then(Value::as_str).and_then(parse_cidr),
         latency: read_latency(top),
-        bucket: top.within("bucket").and_then(|mut r| read_bucket(&mut r)),
-        buckets: top.within("buckets").map_or(known.buckets, |mut r| read_buckets(&mut r)),
-        machines: top.whole("machines"),
-        faults: top.within("faults").map_or(known.faults, |mut r| read_faults(&mut r)),
+        bucket: top.nested("bucket").and_then(|mut r| read_bucket(&mut r)),
+        buckets: top.nested("buckets").map_or(defaults.buckets, |mut r| read_buckets(&mut r)),
+        machines: top.integer("machines"),
+        faults: top.nested("faults").map_or(defaults.faults, |mut r| read_faults(&mut r)),
         components,
         component,
     };
-    top.rest();
+    top.report_unknown_keys();
     settings
 }
 
@@ -329,7 +332,7 @@ fn read_latency(top: &mut Reader<'_>) -> Latencies {
         return Latencies::all(range);
     }
     let mut latency = Latencies::default();
-    let Some(mut reader) = top.within("latency") else { return latency };
+    let Some(mut reader) = top.nested("latency") else { return latency };
     let kinds: [(&str, &mut Range); 13] = [
         ("observe", &mut latency.observe),
         ("image", &mut latency.image),
@@ -340,37 +343,37 @@ fn read_latency(top: &mut Reader<'_>) -> Latencies {
         ("boot", &mut latency.boot),
         ("enroll", &mut latency.enroll),
         ("join", &mut latency.join),
-        ("fill", &mut latency.fill),
+        ("upload", &mut latency.upload),
         ("publish", &mut latency.publish),
         ("deliver", &mut latency.deliver),
         ("report", &mut latency.report),
     ];
-    for (name, place) in kinds {
+    for (name, field) in kinds {
         if let Some(range) = reader.range(name) {
-            *place = range;
+            *field = range;
         }
     }
-    reader.rest();
+    reader.report_unknown_keys();
     latency
 }
 
-fn read_bucket(reader: &mut Reader<'_>) -> Option<Limit> {
-    let capacity = reader.whole("capacity").and_then(|n| u32::try_from(n).ok()).filter(|n| *n > 0);
+fn read_bucket(reader: &mut Reader<'_>) -> Option<RateLimit> {
+    let capacity = reader.integer("capacity").and_then(|n| u32::try_from(n).ok()).filter(|n| *n > 0);
     let refill = reader.positive("refillPerSecond");
     if capacity.is_none() || refill.is_none() {
-        reader.say("`capacity` and `refillPerSecond` are both needed, and larger than 0");
+        reader.report_map("`capacity` and `refillPerSecond` are both required and must be greater than 0");
     }
-    reader.rest();
-    Some(Limit { capacity: capacity?, refill_per_second: refill? })
+    reader.report_unknown_keys();
+    Some(RateLimit { capacity: capacity?, refill_per_second: refill? })
 }
 
-fn read_buckets(reader: &mut Reader<'_>) -> BTreeMap<Lane, Limit> {
+fn read_buckets(reader: &mut Reader<'_>) -> BTreeMap<CallClass, RateLimit> {
     let mut buckets = BTreeMap::new();
-    for lane in Lane::ALL {
-        let limit = reader.within(lane.as_str()).and_then(|mut limit| read_bucket(&mut limit));
-        buckets.extend(limit.map(|limit| (lane, limit)));
+    for class in CallClass::ALL {
+        let limit = reader.nested(class.as_str()).and_then(|mut limit| read_bucket(&mut limit));
+        buckets.extend(limit.map(|limit| (class, limit)));
     }
-    reader.rest();
+    reader.report_unknown_keys();
     buckets
 }
 
@@ -379,9 +382,9 @@ fn read_faults(reader: &mut Reader<'_>) -> Faults {
     let faults = Faults {
         before: reader.probability("before").unwrap_or(0.0),
         after: reader.probability("after").unwrap_or(0.0),
-        blind: reader.probability("blind").unwrap_or(0.0),
+        unobserved: reader.probability("unobserved").unwrap_or(0.0),
         denied: reader.list("denied"),
-        stale: reader.whole("stale").unwrap_or(0),
+        stale: reader.integer("stale").unwrap_or(0),
         hangs: reader.list("hangs"),
         dead: reader.list("dead"),
         foreign: reader.list("foreign"),
@@ -390,16 +393,16 @@ fn read_faults(reader: &mut Reader<'_>) -> Faults {
         missing_images: reader.list("missingImages"),
         never_boots: reader.list("neverBoots"),
         bad_agents: reader.list("badAgents"),
-        freezes: freezes.into_iter().filter_map(|(node, mut r)| Some((node, r.whole("after")?))).collect(),
+        freezes: freezes.into_iter().filter_map(|(node, mut r)| Some((node, r.integer("after")?))).collect(),
     };
-    reader.rest();
+    reader.report_unknown_keys();
     faults
 }
 
-fn read_component(reader: &mut Reader<'_>, other: &Component) -> Component {
-    let failing = reader.whole("failingStarts").and_then(|n| u32::try_from(n).ok());
-    let tasks = reader.whole("tasks").and_then(|n| u32::try_from(n).ok());
-    let component = Component {
+fn read_component(reader: &mut Reader<'_>, other: &ComponentBehavior) -> ComponentBehavior {
+    let failing = reader.integer("failingStarts").and_then(|n| u32::try_from(n).ok());
+    let tasks = reader.integer("tasks").and_then(|n| u32::try_from(n).ok());
+    let component = ComponentBehavior {
         fetch: reader.range("fetch").unwrap_or(other.fetch),
         start: reader.range("start").unwrap_or(other.start),
         check: reader.range("check").unwrap_or(other.check),
@@ -412,7 +415,7 @@ fn read_component(reader: &mut Reader<'_>, other: &Component) -> Component {
         breaks_with: reader.list("breaksWith"),
         unrestorable_on: reader.list("unrestorableOn"),
     };
-    reader.rest();
+    reader.report_unknown_keys();
     component
 }
 
@@ -425,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_can_be_set() {
+    fn every_setting_is_parsed() {
         let settings = read(
             r#"{"seed": 7, "image": true, "state": "world.json", "machines": 5, "cidr": "10.9.0.0/16",
                 "latency": {"machine": [100, 200], "boot": 50},
@@ -442,18 +445,18 @@ mod tests {
         assert_eq!((settings.seed, settings.image, settings.machines), (7, true, Some(5)));
         assert_eq!(settings.latency.machine, Range::between(100, 200));
         assert_eq!(settings.latency.boot, Range::exactly(50));
-        assert_eq!(settings.bucket, Some(Limit { capacity: 20, refill_per_second: 2.5 }));
-        let machine = Limit { capacity: 5, refill_per_second: 2.0 };
-        assert_eq!(settings.buckets, [(Lane::Machine, machine)].into());
+        assert_eq!(settings.bucket, Some(RateLimit { capacity: 20, refill_per_second: 2.5 }));
+        let machine = RateLimit { capacity: 5, refill_per_second: 2.0 };
+        assert_eq!(settings.buckets, [(CallClass::Machine, machine)].into());
         let Faults { stale, hangs, dead, foreign, held, lingers, .. } = &settings.faults;
         assert_eq!((*stale, [hangs, dead, foreign, held, lingers].map(BTreeSet::len)), (60_000, [1; 5]));
         assert_eq!(settings.faults.freezes.values().copied().collect::<Vec<_>>(), [9000]);
-        let etcd = settings.pace(&"etcd".parse().expect("a name"));
+        let etcd = settings.behavior(&"etcd".parse().expect("a name"));
         assert_eq!(
             (etcd.start, etcd.check, etcd.failing_starts),
             (Range::exactly(5), Range::between(1, 2), 2)
         );
-        let Component { broken_on, alarmed_on, breaks_with, unrestorable_on, .. } = etcd;
+        let ComponentBehavior { broken_on, alarmed_on, breaks_with, unrestorable_on, .. } = etcd;
         assert_eq!(
             [broken_on.len(), alarmed_on.len(), breaks_with.len(), unrestorable_on.len()],
             [1, 2, 1, 1]
@@ -464,11 +467,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_an_error_that_names_what_is_close() {
+    fn unknown_settings_are_errors_with_suggestions() {
         let error = read(r#"{"sead": 1, "latency": {"mashine": 1}, "components": {"etcd": {"starts": 1}}}"#)
             .expect_err("unknown");
         assert_eq!(
-            error.findings,
+            error.problems,
             [
                 "settings.components.etcd.starts: there is no such setting; did you mean `start`?",
                 "settings.latency.mashine: there is no such setting; did you mean `machine`?",
@@ -478,10 +481,10 @@ mod tests {
     }
 
     #[test]
-    fn values_of_another_kind_are_errors() {
+    fn values_of_the_wrong_type_are_errors() {
         let wrong = r#"{"seed": "x", "latency": {"boot": [5, 1]}, "faults": {"before": 1.5}, "bucket": {"capacity": 0},
                         "components": {"Etcd": {}}}"#;
         let error = read(wrong).expect_err("wrong");
-        assert_eq!(error.findings.len(), 5, "{error}");
+        assert_eq!(error.problems.len(), 5, "{error}");
     }
 }

@@ -3,255 +3,269 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_agent_core::{AgentDue, agent_due};
+use castrum_agent_core::{AgentUpdate, check_agent_update};
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, Digest, NodeName, ResourcePath, Role, SiteName, Timestamp};
 use castrum_model::resource::PowerState;
-use castrum_model::status::GivenUp;
+use castrum_model::status::FailedAgentUpdate;
 
-use crate::agent::Scene;
-use crate::audit::{Happened, Happening};
+use crate::agent::NodeContext;
+use crate::audit::{SimEvent, SimEventKind};
 use crate::clock::EPOCH;
-use crate::events::{Agenda, Due, What};
-use crate::faults::Trouble;
-use crate::history::Past;
-use crate::node::{Agent, Node, System};
-use crate::peers::Around;
-use crate::random::Dice;
-use crate::rate_limit::{Bucket, Lane};
-use crate::resources::Place;
+use crate::events::{EventQueue, NodeEvent, ScheduledEvent};
+use crate::faults::NodeFaults;
+use crate::history::ResourceHistory;
+use crate::node::{AgentState, Node, OsState};
+use crate::peers::Peers;
+use crate::random::KeyedRng;
+use crate::rate_limit::{Bucket, CallClass};
+use crate::resources::ResourceStore;
 use crate::settings::Settings;
 
-/// Everything there is.
+/// The complete state of a simulated world.
 #[derive(Debug, Clone)]
-pub(crate) struct State {
+pub(crate) struct WorldState {
     pub(crate) cluster: ClusterId,
-    /// Until when everything has happened.
+    /// The time up to which all events have been processed.
     pub(crate) time: Timestamp,
-    pub(crate) place: Place,
+    pub(crate) resources: ResourceStore,
     pub(crate) nodes: BTreeMap<NodeName, Node>,
-    /// The manifests that the masters hold.
-    pub(crate) held: BTreeMap<NodeName, Held>,
-    /// Those before them, which a master that lies hands out.
-    pub(crate) replaced: BTreeMap<NodeName, Held>,
-    pub(crate) around: Around,
-    pub(crate) agenda: Agenda,
-    pub(crate) sites: BTreeMap<SiteName, Rules>,
-    /// How many installers are there to admit nodes.
+    /// The manifests that the masters store.
+    pub(crate) stored: BTreeMap<NodeName, StoredManifest>,
+    /// The previous manifest of each node, which a master that serves bad data replays.
+    pub(crate) replaced: BTreeMap<NodeName, StoredManifest>,
+    pub(crate) peers: Peers,
+    pub(crate) queue: EventQueue,
+    pub(crate) sites: BTreeMap<SiteName, SiteState>,
+    /// The number of connected CLI runs, which approve join requests.
     pub(crate) attached: usize,
-    /// What happened, if anybody wants to know.
-    pub(crate) record: Option<Vec<Happening>>,
-    /// How often each call was made, so that a repeated call may fare differently.
+    /// The event log; `None` unless recording is enabled.
+    pub(crate) event_log: Option<Vec<SimEvent>>,
+    /// How often each call was made, so that a retry can have a different random outcome.
     calls: BTreeMap<String, u32>,
-    /// How the places looked before, as long as a look may be so old.
-    pub(crate) past: Past,
-    /// What is shown for ever, though it was removed.
-    pub(crate) ghosts: BTreeSet<ResourcePath>,
+    /// Earlier states of resources, for stale reads.
+    pub(crate) history: ResourceHistory,
+    /// Deleted resources that stay visible.
+    pub(crate) lingering: BTreeSet<ResourcePath>,
 }
 
-/// An agent is fetched, says that it can go on, and is started in the place of another.
-const SUCCESSION_MS: u64 = 1_500;
-/// One that no master has is asked for again.
-const SERVED_AGAIN_MS: u64 = 1_000;
+/// The time to download, verify and start a new agent, in milliseconds.
+const AGENT_UPDATE_MS: u64 = 1_500;
+/// The delay before retrying the download of an agent that no master has, in milliseconds.
+const AGENT_FETCH_RETRY_MS: u64 = 1_000;
 
-/// The rules of one site.
+/// The settings, random source and rate limiters of one site.
 #[derive(Debug, Clone)]
-pub(crate) struct Rules {
+pub(crate) struct SiteState {
     pub(crate) settings: Arc<Settings>,
-    pub(crate) dice: Dice,
+    pub(crate) rng: KeyedRng,
     pub(crate) bucket: Option<Bucket>,
-    pub(crate) buckets: BTreeMap<Lane, Bucket>,
+    pub(crate) buckets: BTreeMap<CallClass, Bucket>,
 }
 
-impl Rules {
-    /// Takes a token for a call of `lane`, or says in how many milliseconds there is one.
-    pub(crate) fn take(&mut self, lane: Lane, now: Timestamp) -> Result<(), u64> {
-        let own = self.buckets.get_mut(&lane);
+impl SiteState {
+    /// Takes a token for a call of `class`, or returns the milliseconds until one is available.
+    pub(crate) fn take(&mut self, class: CallClass, now: Timestamp) -> Result<(), u64> {
+        let own = self.buckets.get_mut(&class);
         own.into_iter().chain(&mut self.bucket).try_for_each(|bucket| bucket.take(now))
     }
 }
 
-/// A manifest that the masters hold.
+/// A manifest that the masters store.
 #[derive(Debug, Clone)]
-pub(crate) struct Held {
+pub(crate) struct StoredManifest {
     pub(crate) manifest: Arc<Manifest>,
     pub(crate) version: u64,
 }
 
-impl State {
+impl WorldState {
     pub(crate) fn new(cluster: ClusterId) -> Self {
         Self {
             cluster,
             time: EPOCH,
-            place: Place::default(),
+            resources: ResourceStore::default(),
             nodes: BTreeMap::new(),
-            held: BTreeMap::new(),
+            stored: BTreeMap::new(),
             replaced: BTreeMap::new(),
-            around: Around::default(),
-            agenda: Agenda::default(),
+            peers: Peers::default(),
+            queue: EventQueue::default(),
             sites: BTreeMap::new(),
             attached: 0,
-            record: None,
+            event_log: None,
             calls: BTreeMap::new(),
-            past: Past::default(),
-            ghosts: BTreeSet::new(),
+            history: ResourceHistory::default(),
+            lingering: BTreeSet::new(),
         }
     }
 
-    /// Lets everything happen that is due until `now`.
+    /// Processes all events that are due by `now`.
     pub(crate) fn advance(&mut self, now: Timestamp) {
-        while let Some((at, due)) = self.agenda.pop_due(now) {
+        while let Some((at, due)) = self.queue.pop_due(now) {
             self.time = self.time.max(at);
-            self.happens(due);
+            self.handle(due);
         }
         self.time = self.time.max(now);
     }
 
-    fn happens(&mut self, Due { node: name, life, what }: Due) {
+    fn handle(&mut self, ScheduledEvent { node: name, boot_count, event }: ScheduledEvent) {
         let Some(node) = self.nodes.get_mut(&name) else { return };
-        if node.run.life != life {
+        if node.run.boot_count != boot_count {
             return;
         }
         if node.is_frozen() {
-            return node.run.deferred.push(what);
+            return node.run.deferred.push(event);
         }
-        match what {
-            What::Booted => self.booted(&name),
-            What::Hangs => self.freeze(&name, |node| node.hung = true),
-            What::Joins => self.joins(&name),
-            What::Pulls => self.pulls(&name),
-            What::Succeeds(agent) => self.succeeds(&name, agent),
+        match event {
+            NodeEvent::Booted => self.booted(&name),
+            NodeEvent::Hang => self.freeze(&name, |node| node.hung = true),
+            NodeEvent::RequestJoin => self.request_join(&name),
+            NodeEvent::PullManifest => self.pull_manifest(&name),
+            NodeEvent::UpdateAgent(agent) => self.finish_agent_update(&name, agent),
             other => {
-                if let Some(mut scene) = self.scene(&name) {
-                    scene.happens(other);
+                if let Some(mut context) = self.node_context(&name) {
+                    context.handle(other);
                 }
             }
         }
     }
 
-    /// One node with what is around it.
-    pub(crate) fn scene(&mut self, name: &NodeName) -> Option<Scene<'_>> {
-        let Self { cluster, place, nodes, around, agenda, sites, record, time, .. } = self;
+    /// The context in which the node's agent runs.
+    pub(crate) fn node_context(&mut self, name: &NodeName) -> Option<NodeContext<'_>> {
+        let Self { cluster, resources, nodes, peers, queue, sites, event_log, time, .. } = self;
         let (found, node) = nodes.range_mut(name.clone()..).next()?;
         let rules = sites.get(&node.machine.site).filter(|_| found == name)?;
-        let (settings, dice, now) = (&*rules.settings, rules.dice, *time);
-        Some(Scene { cluster, place, name: found, node, around, agenda, settings, dice, record, now })
+        let (settings, rng, now) = (&*rules.settings, rules.rng, *time);
+        Some(NodeContext {
+            cluster,
+            resources,
+            name: found,
+            node,
+            peers,
+            queue,
+            settings,
+            rng,
+            event_log,
+            now,
+        })
     }
 
-    /// Makes a node boot, `after` so many milliseconds.
+    /// Schedules the node's boot, starting in `after` milliseconds.
     pub(crate) fn boot(&mut self, name: &NodeName, after: u64) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        node.system = System::Booting;
+        node.system = OsState::Booting;
         let Some(rules) = self.sites.get(&node.machine.site) else { return };
         if rules.settings.faults.never_boots.contains(name) {
             return;
         }
-        let millis = rules.dice.within(rules.settings.latency.boot, ("boot", name, node.run.life));
-        self.agenda.add(now.plus(after + millis), name, node.run.life, What::Booted);
+        let millis = rules.rng.within(rules.settings.latency.boot, ("boot", name, node.run.boot_count));
+        self.queue.add(now.plus(after + millis), name, node.run.boot_count, NodeEvent::Booted);
     }
 
     fn booted(&mut self, name: &NodeName) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        node.system = System::Up;
+        node.system = OsState::Up;
         match node.agent {
-            Agent::Running => self.agent_runs(name),
-            Agent::Absent if node.boot.is_none() => {}
-            Agent::Absent | Agent::Joining => {
-                node.agent = Agent::Joining;
+            AgentState::Running => self.start_agent(name),
+            AgentState::Absent if node.boot.is_none() => {}
+            AgentState::Absent | AgentState::Joining => {
+                node.agent = AgentState::Joining;
                 let site = &self.sites[&node.machine.site];
-                let millis = site.dice.within(site.settings.latency.join, ("join", name, node.run.life));
-                self.agenda.add(now.plus(millis), name, node.run.life, What::Joins);
+                let millis = site.rng.within(site.settings.latency.join, ("join", name, node.run.boot_count));
+                self.queue.add(now.plus(millis), name, node.run.boot_count, NodeEvent::RequestJoin);
             }
         }
     }
 
-    /// A node asks to be admitted: there must be a master that serves the agent, and an installer that decides.
-    fn joins(&mut self, name: &NodeName) {
+    /// Handles a join request. It succeeds only if a master serves the agent binary and a CLI run is
+    /// connected.
+    fn request_join(&mut self, name: &NodeName) {
         let Some(node) = self.nodes.get_mut(name) else { return };
-        let Some(boot) = node.boot.as_ref().filter(|_| node.agent == Agent::Joining) else { return };
-        let reached = boot.masters.iter().any(|peer| self.around.masters.contains_key(&peer.name));
-        let served = boot.agent.as_ref().is_none_or(|agent| self.around.serves(agent));
-        if self.attached == 0 || !reached || !served || node.trouble.cut_off {
-            self.around.waiting.insert(name.clone());
+        let Some(boot) = node.boot.as_ref().filter(|_| node.agent == AgentState::Joining) else { return };
+        let reached = boot.masters.iter().any(|peer| self.peers.masters.contains_key(&peer.name));
+        let served = boot.agent.as_ref().is_none_or(|agent| self.peers.serves(agent));
+        if self.attached == 0 || !reached || !served || node.faults.cut_off {
+            self.peers.waiting.insert(name.clone());
             return;
         }
         node.files.pinned.extend(boot.agent.clone());
-        node.program.clone_from(&boot.agent);
-        self.admit(name);
+        node.agent_binary.clone_from(&boot.agent);
+        self.approve_join(name);
     }
 
-    /// The node has its certificate, and its agent runs.
-    pub(crate) fn admit(&mut self, name: &NodeName) {
+    /// Approves the node's join request and starts its agent.
+    pub(crate) fn approve_join(&mut self, name: &NodeName) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        node.agent = Agent::Running;
-        node.run.admitted_at = now;
-        self.around.version += 1;
-        self.around.admitted.insert(self.around.version, name.clone());
-        self.around.waiting.remove(name);
-        self.record(name, || Happened::Admitted);
-        self.agent_runs(name);
+        node.agent = AgentState::Running;
+        node.run.joined_at = now;
+        self.peers.version += 1;
+        self.peers.approved_joins.insert(self.peers.version, name.clone());
+        self.peers.waiting.remove(name);
+        self.log_event(name, || SimEventKind::JoinApproved);
+        self.start_agent(name);
     }
 
-    /// An agent has begun to work, or goes on with it.
-    pub(crate) fn agent_runs(&mut self, name: &NodeName) {
+    /// Starts a new agent process on the node, unless the machine is down or frozen.
+    pub(crate) fn start_agent(&mut self, name: &NodeName) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        if !node.is_awake() {
+        if !node.is_running() {
             return;
         }
         node.start_agent(&self.cluster, now);
-        self.reappears(name);
+        self.reconnect(name);
     }
 
-    /// A node is there again for the others; it pulls its manifest and decides.
-    pub(crate) fn reappears(&mut self, name: &NodeName) {
-        let Some(node) = self.nodes.get(name).filter(|node| node.is_awake()) else { return };
-        for (component, held) in &node.core.state().components {
-            if held.member && !node.trouble.unreachable {
-                self.around.members.entry(component.clone()).or_default().insert(name.clone());
+    /// Makes the node visible to its peers again. The node then pulls its manifest and converges.
+    pub(crate) fn reconnect(&mut self, name: &NodeName) {
+        let Some(node) = self.nodes.get(name).filter(|node| node.is_running()) else { return };
+        for (component, installed) in &node.core.state().components {
+            if installed.member && !node.faults.unreachable {
+                self.peers.members.entry(component.clone()).or_default().insert(name.clone());
             }
         }
-        if node.role == Role::Master && !node.trouble.unreachable {
-            self.around.connected.extend((!node.trouble.cut_off).then(|| name.clone()));
-            self.around.serve(name, node);
-            self.master_serves();
+        if node.role == Role::Master && !node.faults.unreachable {
+            self.peers.connected.extend((!node.faults.cut_off).then(|| name.clone()));
+            self.peers.serve(name, node);
+            self.retry_waiting_nodes();
         }
-        self.pulls(name);
+        self.pull_manifest(name);
         self.converge(name);
     }
 
-    /// A master serves something new: those who waited for it try again.
-    pub(crate) fn master_serves(&mut self) {
+    /// Retries pending joins and manifest pulls, because a master has come up or has new blobs.
+    pub(crate) fn retry_waiting_nodes(&mut self) {
         let now = self.time;
-        for name in std::mem::take(&mut self.around.waiting) {
+        for name in std::mem::take(&mut self.peers.waiting) {
             if let Some(node) = self.nodes.get(&name) {
-                self.agenda.add(now, &name, node.run.life, What::Joins);
+                self.queue.add(now, &name, node.run.boot_count, NodeEvent::RequestJoin);
             }
         }
-        if self.around.masters.len() == 1 {
+        if self.peers.masters.len() == 1 {
             for (name, node) in &self.nodes {
-                if self.held.get(name).is_some_and(|held| held.manifest.generation > node.core.generation()) {
-                    self.agenda.add(now, name, node.run.life, What::Pulls);
+                if self.stored.get(name).is_some_and(|held| held.manifest.generation > node.core.generation())
+                {
+                    self.queue.add(now, name, node.run.boot_count, NodeEvent::PullManifest);
                 }
             }
         }
     }
 
-    /// The node takes the newest manifest that the masters hold for it; it refuses an older one.
-    fn pulls(&mut self, name: &NodeName) {
-        let reaches = |node: &Node| node.is_awake() && !node.trouble.cut_off;
-        if self.around.masters.is_empty() || !self.nodes.get(name).is_some_and(reaches) {
+    /// Pulls the node's newest manifest from the masters. The node rejects an older one.
+    fn pull_manifest(&mut self, name: &NodeName) {
+        let reaches = |node: &Node| node.is_running() && !node.faults.cut_off;
+        if self.peers.masters.is_empty() || !self.nodes.get(name).is_some_and(reaches) {
             return;
         }
-        let lies = |name| self.nodes.get(name).is_some_and(|node: &Node| node.trouble.lies);
-        let replayed = self.replaced.get(name).filter(|_| self.around.masters.keys().any(lies));
-        if let Some(held) = replayed.cloned() {
-            self.offer(name, held.manifest);
+        let serves_bad_data =
+            |name| self.nodes.get(name).is_some_and(|node: &Node| node.faults.serves_bad_data);
+        let replayed = self.replaced.get(name).filter(|_| self.peers.masters.keys().any(serves_bad_data));
+        if let Some(stored) = replayed.cloned() {
+            self.offer(name, stored.manifest);
         }
-        let Some(held) = self.held.get(name).cloned() else { return };
+        let Some(stored) = self.stored.get(name).cloned() else { return };
         let is_older =
-            self.nodes.get(name).is_none_or(|node| held.manifest.generation < node.core.generation());
-        if !is_older && !self.yields(name) {
-            self.offer(name, held.manifest);
+            self.nodes.get(name).is_none_or(|node| stored.manifest.generation < node.core.generation());
+        if !is_older && !self.begin_agent_update(name) {
+            self.offer(name, stored.manifest);
         }
     }
 
@@ -259,119 +273,126 @@ impl State {
     fn offer(&mut self, name: &NodeName, manifest: Arc<Manifest>) {
         let (now, generation) = (self.time, manifest.generation);
         if self.nodes.get_mut(name).is_some_and(|node| matches!(node.core.accept(manifest, now), Ok(true))) {
-            self.record(name, || Happened::TookUp(generation));
+            self.log_event(name, || SimEventKind::ManifestAccepted(generation));
             self.converge(name);
         }
     }
 
     /// Lets the node's agent react to a change.
     pub(crate) fn converge(&mut self, name: &NodeName) {
-        if let Some(mut scene) = self.scene(name) {
-            scene.converge();
+        if let Some(mut context) = self.node_context(name) {
+            context.converge();
         }
     }
 
-    /// Whether the node's manifest names another agent, which is to read the rest of it.
-    fn yields(&mut self, name: &NodeName) -> bool {
-        let (Some(node), Some(held)) = (self.nodes.get_mut(name), self.held.get(name)) else { return false };
-        let wanted = &held.manifest.agent;
-        node.given_up.take_if(|given_up| given_up.agent != wanted.digest);
-        let Some(running) = &node.program else { return false };
-        let AgentDue::Succession(blob) = agent_due(wanted, running, node.given_up.as_ref()) else {
+    /// Schedules an agent update if the manifest names a different agent. Returns whether the manifest is
+    /// left for the new agent to accept.
+    fn begin_agent_update(&mut self, name: &NodeName) -> bool {
+        let (Some(node), Some(stored)) = (self.nodes.get_mut(name), self.stored.get(name)) else {
             return false;
         };
-        if node.run.successor.as_ref() == Some(&blob.digest) {
+        let desired = &stored.manifest.agent;
+        node.failed_agent_update.take_if(|failed| failed.agent != desired.digest);
+        let Some(running) = &node.agent_binary else { return false };
+        let AgentUpdate::Required(blob) =
+            check_agent_update(desired, running, node.failed_agent_update.as_ref())
+        else {
+            return false;
+        };
+        if node.run.pending_agent.as_ref() == Some(&blob.digest) {
             return true;
         }
-        node.run.successor = Some(blob.digest.clone());
-        let millis = if self.around.serves(&blob.digest) { SUCCESSION_MS } else { SERVED_AGAIN_MS };
-        let what = What::Succeeds(blob.digest.clone());
-        self.agenda.add(self.time.plus(millis), name, node.run.life, what);
+        node.run.pending_agent = Some(blob.digest.clone());
+        let millis = if self.peers.serves(&blob.digest) { AGENT_UPDATE_MS } else { AGENT_FETCH_RETRY_MS };
+        let event = NodeEvent::UpdateAgent(blob.digest.clone());
+        self.queue.add(self.time.plus(millis), name, node.run.boot_count, event);
         true
     }
 
-    /// The agent takes over, if the masters have it: what the one before had in memory is gone, and what runs goes on.
-    fn succeeds(&mut self, name: &NodeName, agent: Digest) {
-        let Some(node) = self.nodes.get_mut(name).filter(|node| node.is_awake()) else { return };
-        if node.run.successor.take().is_none_or(|successor| successor != agent) {
+    /// Starts the new agent if a master serves it. The old agent's in-memory state is lost, and components
+    /// keep running.
+    fn finish_agent_update(&mut self, name: &NodeName, agent: Digest) {
+        let Some(node) = self.nodes.get_mut(name).filter(|node| node.is_running()) else { return };
+        if node.run.pending_agent.take().is_none_or(|pending| pending != agent) {
             return;
         }
-        if !self.around.serves(&agent) {
-            return self.pulls(name);
+        if !self.peers.serves(&agent) {
+            return self.pull_manifest(name);
         }
         let rules = self.sites.get(&node.machine.site);
         if rules.is_some_and(|rules| rules.settings.faults.bad_agents.contains(name)) {
-            let reason = "simulated: it does not come up".to_owned();
-            node.given_up = Some(GivenUp { agent: agent.clone(), reason });
+            let reason = "simulated: the new agent did not start".to_owned();
+            node.failed_agent_update = Some(FailedAgentUpdate { agent: agent.clone(), reason });
         } else {
             node.files.pinned.insert(agent.clone());
-            node.program = Some(agent.clone());
+            node.agent_binary = Some(agent.clone());
         }
-        self.record(name, || Happened::Succeeded(agent));
-        self.agent_runs(name);
+        self.log_event(name, || SimEventKind::AgentUpdateAttempted(agent));
+        self.start_agent(name);
     }
 
-    /// The node stops in the middle of what it does.
-    pub(crate) fn freeze(&mut self, name: &NodeName, how: impl FnOnce(&mut Node)) {
+    /// Applies `stop` to the node and disconnects it from its peers.
+    pub(crate) fn freeze(&mut self, name: &NodeName, stop: impl FnOnce(&mut Node)) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        if node.is_heard() {
-            node.silent_since = now;
+        if node.is_reporting() {
+            node.last_heartbeat = now;
         }
-        how(node);
+        stop(node);
         let frozen = node.is_frozen();
-        self.around.forget(name);
+        self.peers.forget(name);
         if frozen {
-            self.record(name, || Happened::Frozen(true));
+            self.log_event(name, || SimEventKind::Frozen(true));
         }
     }
 
-    /// The node goes on where it stopped.
+    /// Resumes a paused or hung node.
     pub(crate) fn thaw(&mut self, name: &NodeName) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
         let was_frozen = node.is_frozen();
         (node.paused, node.hung) = (false, false);
-        let (life, deferred) = (node.run.life, std::mem::take(&mut node.run.deferred));
-        for what in deferred {
-            self.agenda.add(now, name, life, what);
+        let (boot_count, deferred) = (node.run.boot_count, std::mem::take(&mut node.run.deferred));
+        for event in deferred {
+            self.queue.add(now, name, boot_count, event);
         }
         if was_frozen {
-            self.record(name, || Happened::Frozen(false));
+            self.log_event(name, || SimEventKind::Frozen(false));
         }
-        self.reappears(name);
+        self.reconnect(name);
     }
 
-    /// The node's power goes.
+    /// Cuts the node's power.
     pub(crate) fn lose_power(&mut self, name: &NodeName) {
         self.freeze(name, Node::lose_power);
-        self.record(name, || Happened::Off);
-        self.around.waiting.remove(name);
+        self.log_event(name, || SimEventKind::PoweredOff);
+        self.peers.waiting.remove(name);
     }
 
-    /// The node's machine is gone, with all on it. With the last master go the manifests.
+    /// Deletes the node's machine and its data. Losing the last master also loses all stored manifests.
     pub(crate) fn lose_machine(&mut self, name: &NodeName, is_removed: bool) {
         self.lose_power(name);
         let Some(node) = self.nodes.remove(name) else { return };
-        self.record(name, || Happened::Gone(is_removed));
-        self.around.words.remove(&node.run.said);
+        self.log_event(name, || SimEventKind::Deleted(is_removed));
+        self.peers.updates.remove(&node.run.reported_version);
         if node.role == Role::Master && !self.nodes.values().any(|node| node.role == Role::Master) {
-            self.held.clear();
+            self.stored.clear();
             self.replaced.clear();
         }
     }
 
     /// Switches a machine on or off, or pauses it.
-    pub(crate) fn set_power(&mut self, path: &ResourcePath, wanted: PowerState) {
+    pub(crate) fn set_power(&mut self, path: &ResourcePath, desired: PowerState) {
         let Ok(name) = path.name.parse::<NodeName>() else { return };
-        let Some(machine) = self.place.find_mut(path).and_then(|resource| resource.machine.as_mut()) else {
+        let Some(machine) = self.resources.find_mut(path).and_then(|resource| resource.machine.as_mut())
+        else {
             return;
         };
-        let before = std::mem::replace(&mut machine.power, wanted);
-        match (before, wanted) {
+        let before = std::mem::replace(&mut machine.power, desired);
+        match (before, desired) {
             (PowerState::On, PowerState::Paused) => self.freeze(&name, |node| node.paused = true),
             (PowerState::Paused, PowerState::On) => self.thaw(&name),
             (_, PowerState::Off) if before != PowerState::Off => self.lose_power(&name),
             (PowerState::Off, PowerState::On) => {
-                self.record(&name, || Happened::On);
+                self.log_event(&name, || SimEventKind::PoweredOn);
                 self.boot(&name, 0);
             }
             _ => {}
@@ -379,40 +400,40 @@ impl State {
     }
 
     /// Changes the faults of a node.
-    pub(crate) fn trouble(&mut self, name: &NodeName, change: impl FnOnce(&mut Trouble)) {
+    pub(crate) fn change_faults(&mut self, name: &NodeName, change: impl FnOnce(&mut NodeFaults)) {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        let was_heard = node.is_heard();
-        change(&mut node.trouble);
-        let (is_heard, trouble) = (node.is_heard(), node.trouble);
-        if was_heard && !is_heard {
-            node.silent_since = now;
+        let was_reporting = node.is_reporting();
+        change(&mut node.faults);
+        let (is_reporting, faults) = (node.is_reporting(), node.faults);
+        if was_reporting && !is_reporting {
+            node.last_heartbeat = now;
         }
-        self.record(name, || Happened::Troubled(trouble));
-        self.around.forget(name);
-        self.reappears(name);
-        if is_heard
-            && !was_heard
-            && let Some(mut scene) = self.scene(name)
+        self.log_event(name, || SimEventKind::FaultsChanged(faults));
+        self.peers.forget(name);
+        self.reconnect(name);
+        if is_reporting
+            && !was_reporting
+            && let Some(mut context) = self.node_context(name)
         {
-            scene.says();
+            context.report_status();
         }
     }
 
-    /// How many calls there were of each name, as `site/verb/resource`.
+    /// The number of calls, by `site/verb/resource`.
     pub(crate) fn calls(&self) -> &BTreeMap<String, u32> {
         &self.calls
     }
 
-    /// The number of this call among those of its name.
-    pub(crate) fn call(&mut self, name: String) -> u32 {
+    /// Counts a call, and returns how many calls with this name have been made.
+    pub(crate) fn count_call(&mut self, name: String) -> u32 {
         let count = self.calls.entry(name).or_insert(0);
         *count += 1;
         *count
     }
 
-    pub(crate) fn record(&mut self, node: &NodeName, what: impl FnOnce() -> Happened) {
-        if let Some(record) = &mut self.record {
-            record.push(Happening { at: self.time, node: node.clone(), what: what() });
+    pub(crate) fn log_event(&mut self, node: &NodeName, event: impl FnOnce() -> SimEventKind) {
+        if let Some(record) = &mut self.event_log {
+            record.push(SimEvent { at: self.time, node: node.clone(), kind: event() });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A world: everything that exists in all simulated sites of one cluster, for as long as the process or its file lives.
+//! The simulated world: the resources, nodes and clock of one cluster, across all its simulated sites.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -10,88 +10,94 @@ use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourcePath, Tim
 use castrum_provider::{Clock, PowerState};
 use tokio::sync::Notify;
 
-use crate::audit::{Audit, Happened, Happening};
+use crate::audit::{Audit, SimEvent, SimEventKind};
 use crate::clock::SimClock;
-use crate::faults::Trouble;
-use crate::node::{Agent, Node};
-use crate::persistence::{Keeper, WorldError};
-use crate::state::State;
+use crate::faults::NodeFaults;
+use crate::node::{AgentState, Node};
+use crate::persistence::{WorldError, WorldFile};
+use crate::state::WorldState;
 
-/// Everything that exists in the simulated sites of one cluster. All of them, and all installers, share one.
+/// The simulated resources and nodes of one cluster. All its sites and all CLI runs share one world.
 #[derive(Debug)]
 pub struct World {
-    state: Mutex<State>,
-    keeper: Mutex<Option<Keeper>>,
+    state: Mutex<WorldState>,
+    file: Mutex<Option<WorldFile>>,
     pub(crate) clock: SimClock,
-    /// Somebody changed something.
+    /// Notified after every change.
     pub(crate) changed: Notify,
-    /// Whether it was read from a file, and nobody has waited yet for its agents to be back.
-    wakes: AtomicBool,
+    /// Whether the world was loaded from a file and its agents have not warmed up yet.
+    needs_warm_up: AtomicBool,
 }
 
-/// How long the agents of a world that is read from its file go on before anybody asks them: time for every check.
-const WAKING_MS: u64 = 60_000;
+/// How long the agents of a loaded world run before the first observation, so that every check has a result.
+const WARM_UP_MS: u64 = 60_000;
 
 impl World {
     /// A world in which nothing exists yet.
     pub fn new(cluster: ClusterId) -> Arc<Self> {
-        let state = Mutex::new(State::new(cluster));
+        let state = Mutex::new(WorldState::new(cluster));
         let (clock, changed) = (SimClock::default(), Notify::new());
-        Arc::new(Self { state, keeper: Mutex::new(None), clock, changed, wakes: AtomicBool::new(false) })
+        Arc::new(Self {
+            state,
+            file: Mutex::new(None),
+            clock,
+            changed,
+            needs_warm_up: AtomicBool::new(false),
+        })
     }
 
-    /// Another world that is as this one is now, down to what is under way; no installer is there yet, and no file.
+    /// Clones the world, including operations in progress. The copy has no connected CLI run and no file.
     pub fn copy(&self) -> Arc<Self> {
-        let mut state = self.look(|state| state.clone());
+        let mut state = self.with_state(|state| state.clone());
         state.attached = 0;
         let clock = SimClock::default();
-        clock.go_on_from(state.time);
-        let (keeper, wakes) = (Mutex::new(None), AtomicBool::new(false));
-        Arc::new(Self { state: Mutex::new(state), keeper, clock, changed: Notify::new(), wakes })
+        clock.resume_from(state.time);
+        let (file, needs_warm_up) = (Mutex::new(None), AtomicBool::new(false));
+        Arc::new(Self { state: Mutex::new(state), file, clock, changed: Notify::new(), needs_warm_up })
     }
 
-    /// Keeps the world in a file, from which it goes on if it is there.
-    pub(crate) fn keep_in(&self, path: PathBuf) -> Result<(), WorldError> {
-        let mut keeper = self.keeper.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(keeper) = &*keeper {
-            return keeper.is_of(&path);
+    /// Saves the world to `path` from now on, and first loads it if the file exists.
+    pub(crate) fn persist_to(&self, path: PathBuf) -> Result<(), WorldError> {
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(file) = &*file {
+            return file.check_same_path(&path);
         }
         let mut state = self.lock();
-        let (kept, at) = Keeper::open(path, &mut state)?;
+        let (opened, at) = WorldFile::open(path, &mut state)?;
         if let Some(at) = at {
-            self.clock.go_on_from(at);
-            self.wakes.store(true, Ordering::Relaxed);
+            self.clock.resume_from(at);
+            self.needs_warm_up.store(true, Ordering::Relaxed);
         }
-        *keeper = Some(kept);
+        *file = Some(opened);
         Ok(())
     }
 
-    /// Lets a world that was read from its file come to itself: nodes do not stand still between two commands.
-    pub(crate) async fn awake(&self) {
-        if self.wakes.swap(false, Ordering::Relaxed) {
-            self.clock.pass(WAKING_MS).await;
+    /// Advances time in a world that was just loaded, because real nodes keep running between two commands.
+    pub(crate) async fn warm_up(&self) {
+        if self.needs_warm_up.swap(false, Ordering::Relaxed) {
+            self.clock.sleep(WARM_UP_MS).await;
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, WorldState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks at the world as it is now.
-    pub(crate) fn look<R>(&self, work: impl FnOnce(&mut State) -> R) -> R {
+    /// Processes all due events, then runs `work` on the state. Does not save or notify.
+    pub(crate) fn with_state<R>(&self, work: impl FnOnce(&mut WorldState) -> R) -> R {
         let now = self.clock.time();
         let mut state = self.lock();
         state.advance(now);
         work(&mut state)
     }
 
-    /// Changes the world, and lets everybody know.
-    pub(crate) fn change<R>(&self, work: impl FnOnce(&mut State) -> R) -> R {
-        let result = self.look(|state| {
+    /// Runs `work` on the state, then saves the world and notifies waiting tasks.
+    pub(crate) fn change<R>(&self, work: impl FnOnce(&mut WorldState) -> R) -> R {
+        let result = self.with_state(|state| {
             let result = work(state);
             state.advance(state.time);
-            if let Some(keeper) = &mut *self.keeper.lock().unwrap_or_else(PoisonError::into_inner) {
-                keeper.save(state, false);
+            if let Some(file) = &mut *self.file.lock().unwrap_or_else(PoisonError::into_inner) {
+                file.save(state, false);
             }
             result
         });
@@ -99,29 +105,29 @@ impl World {
         result
     }
 
-    /// The clock that everything here goes by.
+    /// The world's virtual clock.
     pub fn clock(&self) -> Arc<dyn Clock> {
         Arc::new(self.clock.clone())
     }
 
-    /// Counts what must never be, and what there is.
+    /// Counts resources and agents, and finds duplicate resources and bootstraps.
     pub fn audit(&self) -> Audit {
-        self.look(|state| {
-            let many = state.place.resources.iter().filter(|(_, all)| all.len() > 1);
-            let twice = state.around.founders.iter().filter(|(_, founders)| founders.len() > 1);
+        self.with_state(|state| {
+            let many = state.resources.by_path.iter().filter(|(_, all)| all.len() > 1);
+            let twice = state.peers.bootstrap_nodes.iter().filter(|(_, nodes)| nodes.len() > 1);
             Audit {
                 duplicates: many.map(|(path, all)| (path.clone(), all.len())).collect(),
-                founded_twice: twice.map(|(name, founders)| (name.clone(), founders.clone())).collect(),
-                resources: state.place.resources.values().map(Vec::len).sum(),
-                made: state.place.made,
-                agents: state.nodes.values().filter(|node| node.is_awake()).count(),
+                bootstrapped_twice: twice.map(|(name, nodes)| (name.clone(), nodes.clone())).collect(),
+                resources: state.resources.by_path.values().map(Vec::len).sum(),
+                created: state.resources.created,
+                agents: state.nodes.values().filter(|node| node.is_running()).count(),
             }
         })
     }
 
-    /// How many calls each verb has had: `observe`, `ensure`, `remove`, `power`; those that were refused count as well.
+    /// The number of calls to `observe`, `ensure`, `remove` and `power`, including rejected calls.
     pub fn calls(&self) -> BTreeMap<String, u32> {
-        self.look(|state| {
+        self.with_state(|state| {
             let mut verbs = BTreeMap::new();
             for (name, count) in state.calls() {
                 if let [_, verb, _] = name.split('/').collect::<Vec<_>>().as_slice() {
@@ -132,19 +138,21 @@ impl World {
         })
     }
 
-    /// The labels of everything that exists.
+    /// The paths of all existing resources.
     pub fn resources(&self) -> BTreeSet<ResourcePath> {
-        self.look(|state| state.place.resources.keys().cloned().collect())
+        self.with_state(|state| state.resources.by_path.keys().cloned().collect())
     }
 
-    /// What every node runs, in words that do not depend on when or in which order it came about.
-    pub fn portrait(&self) -> BTreeMap<NodeName, Vec<String>> {
-        self.look(|state| {
+    /// The phase and membership of each node's components, as text that does not depend on timing or event
+    /// order.
+    pub fn summary(&self) -> BTreeMap<NodeName, Vec<String>> {
+        self.with_state(|state| {
             let lines = |node: &Node| {
                 let status = node.run.status.as_ref();
                 let components = status.into_iter().flat_map(|status| &status.components);
                 let line = |(name, component): (&ComponentName, &castrum_model::status::ComponentStatus)| {
-                    let member = node.core.state().components.get(name).is_some_and(|held| held.member);
+                    let member =
+                        node.core.state().components.get(name).is_some_and(|installed| installed.member);
                     format!("{name} {}{}", component.phase, if member { ", member" } else { "" })
                 };
                 components.map(line).collect()
@@ -153,67 +161,67 @@ impl World {
         })
     }
 
-    /// The machine of every node that was admitted, and when it was.
-    pub fn admitted(&self) -> BTreeMap<NodeName, (String, Timestamp)> {
-        self.look(|state| {
-            let admitted = state.nodes.iter().filter(|(_, node)| node.agent == Agent::Running);
-            let told = |node: &Node| (node.core.backend().incarnation.clone(), node.run.admitted_at);
-            admitted.map(|(name, node)| (name.clone(), told(node))).collect()
+    /// The incarnation and join time of every node that has joined.
+    pub fn joined_nodes(&self) -> BTreeMap<NodeName, (String, Timestamp)> {
+        self.with_state(|state| {
+            let joined = state.nodes.iter().filter(|(_, node)| node.agent == AgentState::Running);
+            let describe = |node: &Node| (node.core.backend().incarnation.clone(), node.run.joined_at);
+            joined.map(|(name, node)| (name.clone(), describe(node))).collect()
         })
     }
 
-    /// Writes down from now on what happens, for [`Self::happenings`].
+    /// Starts recording events for [`Self::events`].
     pub fn record(&self) {
-        self.look(|state| state.record = Some(Vec::new()));
+        self.with_state(|state| state.event_log = Some(Vec::new()));
     }
 
-    /// What happened since [`Self::record`] was called.
-    pub fn happenings(&self) -> Vec<Happening> {
-        self.look(|state| state.record.clone().unwrap_or_default())
+    /// The events since [`Self::record`] was called.
+    pub fn events(&self) -> Vec<SimEvent> {
+        self.with_state(|state| state.event_log.clone().unwrap_or_default())
     }
 
-    /// Hangs a node: it stops, and nobody outside can tell why it is silent.
+    /// Hangs a node. It stops responding, but the provider still reports it as running.
     pub fn hang(&self, node: &NodeName) {
         self.change(|state| state.freeze(node, |node| node.hung = true));
     }
 
-    /// Lets a hung or paused node go on.
+    /// Resumes a hung or paused node.
     pub fn thaw(&self, node: &NodeName) {
         self.change(|state| {
             state.thaw(node);
             let path = state.nodes.get(node).map(|node| node.machine.clone());
-            let machine = path.and_then(|path| state.place.find_mut(&path)?.machine.as_mut());
-            // One whose power was cut meanwhile is not switched on by that.
+            let machine = path.and_then(|path| state.resources.find_mut(&path)?.machine.as_mut());
+            // Do not power on a machine whose power was cut in the meantime.
             if let Some(machine) = machine.filter(|machine| machine.power == PowerState::Paused) {
                 machine.power = PowerState::On;
             }
         });
     }
 
-    /// Ends a node's agent as `kill -9` does; the service manager starts another.
+    /// Kills a node's agent like `kill -9`. systemd starts a new one.
     pub fn kill_agent(&self, node: &NodeName) {
-        self.change(|state| state.agent_runs(node));
+        self.change(|state| state.start_agent(node));
     }
 
-    /// Ends a component's process on a node; its unit has failed then.
+    /// Crashes a component's process on a node, leaving its unit failed.
     pub fn crash(&self, node: &NodeName, component: &ComponentName) {
         self.change(|state| {
             let (now, found) = (state.time, state.nodes.get_mut(node));
             if let Some(found) = found.filter(|found| found.core.state().components.contains_key(component)) {
                 found.set_unit(component, UnitState::Failed, now);
                 found.run.checks.remove(component);
-                state.record(node, || Happened::Crashed(component.clone()));
+                state.log_event(node, || SimEventKind::Crashed(component.clone()));
             }
             state.converge(node);
         });
     }
 
-    /// Changes what is wrong with a node, if there is such a node. A new machine has nothing of it.
-    pub fn trouble(&self, node: &NodeName, change: impl FnOnce(&mut Trouble)) {
-        self.change(|state| state.trouble(node, change));
+    /// Changes the faults of a node, if it exists. A replacement machine starts without faults.
+    pub fn change_faults(&self, node: &NodeName, change: impl FnOnce(&mut NodeFaults)) {
+        self.change(|state| state.change_faults(node, change));
     }
 
-    /// Cuts the power of a node; its place shows the machine as off.
+    /// Cuts the power of a node. The provider reports the machine as off.
     pub fn cut_power(&self, node: &NodeName) {
         self.power(node, PowerState::Off);
     }
@@ -223,49 +231,49 @@ impl World {
         self.power(node, PowerState::On);
     }
 
-    fn power(&self, node: &NodeName, wanted: PowerState) {
+    fn power(&self, node: &NodeName, desired: PowerState) {
         self.change(|state| {
             if let Some(machine) = state.nodes.get(node).map(|node| node.machine.clone()) {
-                state.set_power(&machine, wanted);
+                state.set_power(&machine, desired);
             }
         });
     }
 
-    /// Loses the machine of a node, with all on it.
+    /// Destroys a node's machine and its data, without involving the CLI.
     pub fn lose(&self, node: &NodeName) {
         self.change(|state| {
             if let Some(machine) = state.nodes.get(node).map(|node| node.machine.clone()) {
-                state.past.begin(&state.place, &machine);
-                state.place.remove(&machine);
-                state.past.note(&state.place, &machine, state.time);
+                state.history.record_initial(&state.resources, &machine);
+                state.resources.remove(&machine);
+                state.history.record(&state.resources, &machine, state.time);
                 state.lose_machine(node, false);
             }
         });
     }
 
-    /// The components that each node carries, whatever it says of itself.
-    pub fn carried(&self) -> BTreeMap<NodeName, BTreeSet<ComponentName>> {
-        self.look(|state| {
-            let carried = |node: &Node| node.core.state().components.keys().cloned().collect();
-            state.nodes.iter().map(|(name, node)| (name.clone(), carried(node))).collect()
+    /// The components that are installed on each node, regardless of its reported status.
+    pub fn installed_components(&self) -> BTreeMap<NodeName, BTreeSet<ComponentName>> {
+        self.with_state(|state| {
+            let installed = |node: &Node| node.core.state().components.keys().cloned().collect();
+            state.nodes.iter().map(|(name, node)| (name.clone(), installed(node))).collect()
         })
     }
 
-    /// Who founded each membership.
-    pub fn founders(&self) -> BTreeMap<ComponentName, Vec<NodeName>> {
-        self.look(|state| state.around.founders.clone())
+    /// The nodes that bootstrapped each component's cluster.
+    pub fn bootstrap_nodes(&self) -> BTreeMap<ComponentName, Vec<NodeName>> {
+        self.with_state(|state| state.peers.bootstrap_nodes.clone())
     }
 
-    /// When a component's phase last changed on any node: once all is well, when it became so.
+    /// When any component last changed its phase. In a healthy cluster, this is when it became healthy.
     pub fn last_change(&self) -> Timestamp {
-        self.look(|state| {
-            let words = state.nodes.values().filter_map(|node| node.run.status.as_ref());
-            let phases = words.flat_map(|status| status.components.values());
+        self.with_state(|state| {
+            let statuses = state.nodes.values().filter_map(|node| node.run.status.as_ref());
+            let phases = statuses.flat_map(|status| status.components.values());
             phases.map(|component| component.since).max().unwrap_or_default()
         })
     }
 
-    /// The time in the world.
+    /// The current simulated time.
     pub fn now(&self) -> Timestamp {
         self.clock.time()
     }
@@ -273,10 +281,10 @@ impl World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        let keeper = self.keeper.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let file = self.file.get_mut().unwrap_or_else(PoisonError::into_inner);
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if let Some(keeper) = keeper {
-            keeper.save(state, true);
+        if let Some(file) = file {
+            file.save(state, true);
         }
     }
 }

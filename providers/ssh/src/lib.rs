@@ -1,10 +1,10 @@
-//! Machines that exist already, reached over SSH.
+//! The provider for existing hosts that are reached over SSH.
 //!
-//! [`Ssh`] serves the provider contract over them; `castrum-transport` is the SSH that it and the installer use.
+//! [`SshProvider`] implements the provider contract. The SSH client is in `castrum-transport`.
 
 mod machine;
 mod owner;
 mod provider;
 
 pub use machine::SshOptions;
-pub use provider::{Ssh, machines_of, validate};
+pub use provider::{SshProvider, machines_of, validate};

@@ -1,4 +1,4 @@
-//! One machine over SSH: how it is reached, and the scripts that run there.
+//! Connects to one host over SSH and runs scripts on it.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -11,20 +11,20 @@ use castrum_transport::{
     command_line, parse_public_key,
 };
 
-/// Who we are to the machines, and how long they may take.
+/// SSH identities, timeouts and concurrency for the provider.
 #[derive(Debug, Clone)]
 pub struct SshOptions {
     /// The user's SSH configuration.
     pub config: ClientConfig,
     /// Identities for machines that name no key.
     pub auth: Auth,
-    /// The user's home folder, for keys that are declared as `~/...`.
+    /// The user's home directory, for key paths that start with `~/`.
     pub home: PathBuf,
-    /// From the first packet to the end of authentication, jumps included.
+    /// The timeout for connecting and authenticating, including jump hosts.
     pub connect: Duration,
-    /// The longest that a script may run; releasing a machine stops all its services.
+    /// The timeout for a script. It must allow a release to stop all of the host's services.
     pub script: Duration,
-    /// How many machines are spoken to at once.
+    /// The maximum number of concurrent SSH sessions.
     pub parallel: usize,
 }
 
@@ -34,7 +34,7 @@ impl SshOptions {
         Ok(Self::new(ClientConfig::from_environment()?, Auth::from_environment()))
     }
 
-    /// The usual times and bounds with this configuration and these identities.
+    /// Creates options with the default timeouts and concurrency.
     pub fn new(config: ClientConfig, auth: Auth) -> Self {
         Self {
             config,
@@ -46,7 +46,7 @@ impl SshOptions {
         }
     }
 
-    /// The way to a machine: what the blueprint declares wins over the user's configuration.
+    /// The route to a host. Values in the blueprint override the user's SSH configuration.
     pub fn route(&self, machine: &ExistingMachine) -> Result<Route, SshError> {
         let auth = match &machine.key {
             None => self.auth.clone(),
@@ -66,8 +66,8 @@ impl SshOptions {
     }
 }
 
-/// What a script said, and the address by which the machine was reached as the machine sees it.
-pub(crate) struct Said {
+/// A script's standard output, and the host's own address for this connection (from `SSH_CONNECTION`).
+pub(crate) struct ScriptOutput {
     pub(crate) own_address: Option<IpAddr>,
     pub(crate) text: String,
 }
@@ -78,13 +78,13 @@ pub(crate) async fn run_script(
     machine: &ExistingMachine,
     script: &'static str,
     arguments: &[&str],
-) -> Result<Said, Failure> {
+) -> Result<ScriptOutput, Failure> {
     let work = async {
         let session = Session::open(&options.route(machine)?, options.connect).await?;
         let sudo: &[&str] = if session.user() == "root" { &[] } else { &["sudo", "-n"] };
         let shell = command_line(&[sudo, &["sh", "-s", "--"], arguments].concat())?;
         let command = format!("echo \"$SSH_CONNECTION\" && {shell}");
-        let output = session.check(&command, script, &Limits::within(options.script)).await?;
+        let output = session.check(&command, script, &Limits::time_limit(options.script)).await?;
         session.close().await;
         Ok(output)
     };
@@ -92,10 +92,10 @@ pub(crate) async fn run_script(
     let text = String::from_utf8_lossy(&output.stdout);
     let (connection, rest) = text.split_once('\n').unwrap_or((&text, ""));
     let own_address = connection.split(' ').nth(2).and_then(|address| address.parse().ok());
-    Ok(Said { own_address, text: rest.to_owned() })
+    Ok(ScriptOutput { own_address, text: rest.to_owned() })
 }
 
-/// An error of the transport in the classes of the contract.
+/// Converts and classifies an SSH error.
 pub(crate) fn failure(machine: &str, error: &SshError) -> Failure {
     let needs_password = matches!(error, SshError::CommandFailed { stderr, .. } if stderr.contains("sudo:"));
     let class = match error.kind() {

@@ -1,4 +1,4 @@
-//! The label on a machine that exists already: the file `/etc/castrum/owner` says whose it is.
+//! Parses `/etc/castrum/owner`, the file that records which cluster has claimed a host.
 
 use castrum_model::names::{ClusterId, Digest, ResourcePath, Timestamp};
 use castrum_provider::{CLUSTER_LABEL, RESOURCE_LABEL};
@@ -12,18 +12,18 @@ pub(crate) struct Owner {
     pub(crate) claimed_at: Timestamp,
 }
 
-/// What is said about a machine's ownership.
+/// The state of a host's owner file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Label {
-    /// Nobody's.
+pub(crate) enum OwnerLabel {
+    /// The host is unclaimed.
     None,
-    /// A cluster's.
-    Of(Owner),
-    /// There is a label, but not one that can be read.
+    /// A cluster has claimed the host.
+    Claimed(Owner),
+    /// The file exists but cannot be parsed.
     Unreadable,
 }
 
-impl Label {
+impl OwnerLabel {
     /// Reads the text of the file; an empty text is no label.
     pub(crate) fn parse(text: &str) -> Self {
         if text.trim().is_empty() {
@@ -40,7 +40,7 @@ impl Label {
                 claimed_at: Timestamp(value("claimed-at")?.parse().ok()?),
             })
         };
-        owner().map_or(Self::Unreadable, Self::Of)
+        owner().map_or(Self::Unreadable, Self::Claimed)
     }
 }
 
@@ -49,16 +49,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_is_read_or_called_unreadable_and_never_guessed() {
+    fn incomplete_owner_file_is_reported_as_unreadable() {
         let text =
             "castrum-cluster=0123456789ab\ncastrum-resource=here/machine/masters-1\nspec=x\nclaimed-at=7\n";
-        let Label::Of(owner) = Label::parse(text) else { panic!("not read") };
+        let OwnerLabel::Claimed(owner) = OwnerLabel::parse(text) else { panic!("not read") };
         assert_eq!(owner.resource.to_string(), "here/machine/masters-1");
         assert_eq!((owner.spec, owner.claimed_at), (None, Timestamp(7)));
-        assert_eq!(Label::parse("\n"), Label::None);
+        assert_eq!(OwnerLabel::parse("\n"), OwnerLabel::None);
         for half in ["castrum-cluster=0123456789ab\n", "claimed-at=7\n", "garbage", &text.replace("ab", "zz")]
         {
-            assert_eq!(Label::parse(half), Label::Unreadable, "{half}");
+            assert_eq!(OwnerLabel::parse(half), OwnerLabel::Unreadable, "{half}");
         }
     }
 }

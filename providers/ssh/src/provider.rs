@@ -1,4 +1,4 @@
-//! The contract's verbs over machines that exist already. A machine is not made but claimed, not destroyed but released.
+//! Implements the `Provider` trait for existing hosts. `ensure` claims a host, and `remove` releases it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -10,16 +10,17 @@ use castrum_model::preflight::{CONFLICTS_SCRIPT, Conflict};
 use castrum_model::resource::ExistingMachine;
 use castrum_model::settings::SettingProblem;
 use castrum_provider::{
-    Abilities, Change, Ensured, Failure, FailureClass, MachineSeen, MachineSpec, Observation, PowerState,
-    Provider, Removed, ResourceSeen, ResourceSpec, Validation, ValidationRequest, Wanted, now,
+    Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, MachineSpec, Observation,
+    ObservedMachine, ObservedResource, PowerState, Provider, RemoveOutcome, ResourceSpec, Validation,
+    ValidationRequest, now,
 };
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 
-use crate::machine::{Said, SshOptions, run_script};
-use crate::owner::{Label, Owner};
+use crate::machine::{ScriptOutput, SshOptions, run_script};
+use crate::owner::{Owner, OwnerLabel};
 
-const LOOK: &str = include_str!("scripts/look.sh");
+const OBSERVE: &str = include_str!("scripts/read-owner.sh");
 static CHECK: LazyLock<String> =
     LazyLock::new(|| [CONFLICTS_SCRIPT, include_str!("scripts/check.sh")].concat());
 const CLAIM: &str = include_str!("scripts/claim.sh");
@@ -27,13 +28,13 @@ const RELEASE: &str = include_str!("scripts/release.sh");
 
 /// The machines of one site of one cluster.
 #[derive(Debug)]
-pub struct Ssh {
+pub struct SshProvider {
     cluster: ClusterId,
     machines: BTreeMap<ResourcePath, ExistingMachine>,
-    /// Those that are declared no more, and may not be released yet.
+    /// Hosts that were removed from the blueprint and may still need to be released.
     former: BTreeMap<ResourcePath, ExistingMachine>,
-    /// Those that are nodes already: one of them that is dark keeps nobody from anything.
-    known: BTreeSet<ResourcePath>,
+    /// Hosts that are already nodes. Preflight ignores them while they are unreachable.
+    enrolled: BTreeSet<ResourcePath>,
     listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
     conflicts: BTreeMap<ResourcePath, Vec<Conflict>>,
     container_ranges: Vec<ContainerRange>,
@@ -64,19 +65,19 @@ fn existing(spec: &ResourceSpec) -> Option<(&MachineSpec, &ExistingMachine)> {
     }
 }
 
-impl Ssh {
-    /// The site of `cluster` that consists of `machines`. Nothing is asked of them yet.
+impl SshProvider {
+    /// Creates the provider for the site of `cluster` that consists of `machines`. Does not connect yet.
     pub fn new(
         cluster: ClusterId,
         machines: BTreeMap<ResourcePath, ExistingMachine>,
         options: SshOptions,
     ) -> Self {
-        let (former, known, listening) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        let (former, enrolled, listening) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
         Self {
             cluster,
             machines,
             former,
-            known,
+            enrolled,
             listening,
             conflicts: BTreeMap::new(),
             container_ranges: Vec::new(),
@@ -84,25 +85,25 @@ impl Ssh {
         }
     }
 
-    /// With machines that are declared no more: they are looked at and released, and asked for nothing else.
+    /// Sets the hosts that were removed from the blueprint. They are only observed and released.
     #[must_use]
     pub fn former(self, former: BTreeMap<ResourcePath, ExistingMachine>) -> Self {
         Self { former, ..self }
     }
 
-    /// With machines that are nodes already, of which `preflight` wants nothing while they cannot be reached.
+    /// Sets the hosts that are already nodes. `preflight` ignores them while they are unreachable.
     #[must_use]
-    pub fn known(self, known: BTreeSet<ResourcePath>) -> Self {
-        Self { known, ..self }
+    pub fn enrolled(self, known: BTreeSet<ResourcePath>) -> Self {
+        Self { enrolled: known, ..self }
     }
 
-    /// With the ports that nodes will listen on, which `preflight` then wants to be free.
+    /// Sets the ports that nodes will listen on. `preflight` requires them to be free.
     #[must_use]
     pub fn listening(self, listening: BTreeMap<ResourcePath, BTreeSet<Port>>) -> Self {
         Self { listening, ..self }
     }
 
-    /// With the software that `preflight` refuses to find on each machine.
+    /// Sets the conflicting software that `preflight` rejects on each host.
     #[must_use]
     pub fn conflicts(self, conflicts: BTreeMap<ResourcePath, Vec<Conflict>>) -> Self {
         Self { conflicts, ..self }
@@ -115,7 +116,7 @@ impl Ssh {
             Some(Failure::new(FailureClass::Unsupported, message).with_hint(&conflict.hint))
         });
         let others = output.lines().filter(|line| !line.starts_with("conflict "));
-        conflicts.chain(others.map(|line| lacking(machine, line))).collect()
+        conflicts.chain(others.map(|line| preflight_failure(machine, line))).collect()
     }
 
     /// With the stack's container ranges. `preflight` rejects a machine whose address is in one.
@@ -125,25 +126,25 @@ impl Ssh {
     }
 
     /// The address of a machine that is listed by name is only known after connecting to it.
-    fn address_conflict(&self, machine: &ExistingMachine, said: &Said) -> Option<Failure> {
-        let address = said.own_address?;
+    fn address_conflict(&self, machine: &ExistingMachine, script_output: &ScriptOutput) -> Option<Failure> {
+        let address = script_output.own_address?;
         let range = self.container_ranges.iter().find(|range| range.contains(address))?;
         let message = format!("the address {address} of machine `{}` is in {range}", machine.address);
         Some(Failure::new(FailureClass::Unsupported, message).with_hint(range.hint()))
     }
 
-    /// Looks whose each machine is, also of those that are declared no more.
-    async fn look(&self) -> Vec<(&ResourcePath, &ExistingMachine, Result<Said, Failure>)> {
-        self.everywhere(self.machines.iter().chain(&self.former), LOOK, |_| Vec::new()).await
+    /// Reads the owner file of every host, including those removed from the blueprint.
+    async fn read_owners(&self) -> Vec<(&ResourcePath, &ExistingMachine, Result<ScriptOutput, Failure>)> {
+        self.run_on_all(self.machines.iter().chain(&self.former), OBSERVE, |_| Vec::new()).await
     }
 
-    /// Runs a script on machines, at most on so many at once as the options say.
-    async fn everywhere<'m>(
+    /// Runs a script on several hosts, with at most `SshOptions::parallel` sessions at once.
+    async fn run_on_all<'m>(
         &'m self,
         machines: impl Iterator<Item = (&'m ResourcePath, &'m ExistingMachine)> + Send,
         script: &'static str,
         arguments: impl Fn(&ResourcePath) -> Vec<String> + Sync,
-    ) -> Vec<(&'m ResourcePath, &'m ExistingMachine, Result<Said, Failure>)> {
+    ) -> Vec<(&'m ResourcePath, &'m ExistingMachine, Result<ScriptOutput, Failure>)> {
         let mut runs: Vec<BoxFuture<'_, _>> = Vec::new();
         for (path, machine) in machines {
             let arguments = arguments(path);
@@ -156,117 +157,130 @@ impl Ssh {
         stream::iter(runs).buffer_unordered(self.options.parallel.max(1)).collect().await
     }
 
-    async fn release(&self, path: &ResourcePath, machine: &ExistingMachine) -> Result<Removed, Failure> {
+    async fn release(
+        &self,
+        path: &ResourcePath,
+        machine: &ExistingMachine,
+    ) -> Result<RemoveOutcome, Failure> {
         let resource = path.to_string();
-        let said = run_script(&self.options, machine, RELEASE, &[self.cluster.as_str(), &resource]).await?;
-        match said.text.split_once('\n').map(|(done, _)| done) {
-            Some("removed") => Ok(Removed::Removed),
-            // Another's machine is not this resource, so this resource does not exist there.
-            Some("absent" | "refused") => Ok(Removed::Absent),
-            _ => Err(unexpected(machine, &said.text)),
+        let script_output =
+            run_script(&self.options, machine, RELEASE, &[self.cluster.as_str(), &resource]).await?;
+        match script_output.text.split_once('\n').map(|(done, _)| done) {
+            Some("removed") => Ok(RemoveOutcome::Removed),
+            // The host has another owner, so this resource does not exist on it.
+            Some("absent" | "refused") => Ok(RemoveOutcome::Absent),
+            _ => Err(unexpected(machine, &script_output.text)),
         }
     }
 
-    fn not_ours(&self, path: &ResourcePath, machine: &ExistingMachine, label: &Label) -> Failure {
+    fn not_owned(&self, path: &ResourcePath, machine: &ExistingMachine, label: &OwnerLabel) -> Failure {
         let (whose, hint) = match label {
-            Label::Of(owner) if owner.cluster == self.cluster => (
+            OwnerLabel::Claimed(owner) if owner.cluster == self.cluster => (
                 format!("is `{}` of this cluster already", owner.resource),
-                "run the same command again once it was released as that",
+                "run the command again after the host has been released from that node",
             ),
-            Label::Of(owner) => (
+            OwnerLabel::Claimed(owner) => (
                 format!("belongs to the cluster {}, as `{}`", owner.cluster, owner.resource),
                 "destroy that cluster first",
             ),
             _ => (
                 "has an owner label that cannot be read".to_owned(),
-                "look at `/etc/castrum/owner` there; remove it if nobody needs the machine",
+                "inspect `/etc/castrum/owner` on the host, and remove the file if the host is unused",
             ),
         };
         let message = format!("machine `{}` cannot become `{path}`: it {whose}", machine.address);
-        Failure::new(FailureClass::NotOurs, message).with_hint(hint)
+        Failure::new(FailureClass::NotOwned, message).with_hint(hint)
     }
 }
 
 #[async_trait]
-impl Provider for Ssh {
-    fn abilities(&self) -> Abilities {
-        Abilities {
+impl Provider for SshProvider {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
             provider: "ssh".to_owned(),
             kinds: vec![ResourceKind::Machine],
-            boot_data: false,
+            user_data: false,
             power: false,
-            ..Abilities::default()
+            ..Capabilities::default()
         }
     }
 
     async fn observe(&self) -> Observation {
         let taken_at = now();
-        let mut seen = BTreeMap::new();
-        for (path, machine, said) in self.look().await {
-            let found = match said {
-                Err(failure) if self.former.contains_key(path) => Some(lost(path, machine, &failure)),
-                // A machine is no more blind than another is dark: it exists, and it is not ready.
-                Err(failure) => Some(unseen(path, machine, &failure, taken_at)),
-                Ok(said) => match Label::parse(&said.text) {
-                    Label::Of(owner) if owner.cluster == self.cluster => {
-                        Some(claimed(machine, owner, said.own_address))
+        let mut resources = BTreeMap::new();
+        for (path, machine, script_output) in self.read_owners().await {
+            let found = match script_output {
+                Err(failure) if self.former.contains_key(path) => {
+                    Some(unreachable_former_host(path, machine, &failure))
+                }
+                // An unreachable host is reported as existing but not ready, so that the rest of the site
+                // stays observed.
+                Err(failure) => Some(unreachable_host(path, machine, &failure, taken_at)),
+                Ok(script_output) => match OwnerLabel::parse(&script_output.text) {
+                    OwnerLabel::Claimed(owner) if owner.cluster == self.cluster => {
+                        Some(claimed(machine, owner, script_output.own_address))
                     }
                     _ => None,
                 },
             };
             if let Some(found) = found {
-                keep(&mut seen, found);
+                merge(&mut resources, found);
             }
         }
-        Observation { seen, blind: Vec::new(), identity: None, taken_at }
+        Observation { resources, unobserved: Vec::new(), identity: None, taken_at }
     }
 
-    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
-        let Some((_, machine)) = existing(&wanted.spec) else {
-            let message = format!("`{}`: only machines that are listed can be used here", wanted.path);
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+        let Some((_, machine)) = existing(&request.spec) else {
+            let message = format!(
+                "cannot create `{}`: provider `ssh` only supports hosts that the blueprint lists",
+                request.path
+            );
             return Err(Failure::new(FailureClass::Unsupported, message)
                 .with_hint("list the machines of the group with their addresses"));
         };
-        let (path, spec, now) = (wanted.path.to_string(), wanted.spec.digest(), now().0.to_string());
+        let (path, spec, now) = (request.path.to_string(), request.spec.digest(), now().0.to_string());
         let arguments = [self.cluster.as_str(), &path, spec.as_str(), &now];
-        let said = run_script(&self.options, machine, CLAIM, &arguments).await?;
-        let (done, label) = said.text.split_once('\n').unwrap_or((&said.text, ""));
+        let script_output = run_script(&self.options, machine, CLAIM, &arguments).await?;
+        let (done, label) = script_output.text.split_once('\n').unwrap_or((&script_output.text, ""));
         let change = match done {
             "created" => Change::Created,
             "changed" => Change::Changed,
             "unchanged" => Change::Unchanged,
-            "refused" => return Err(self.not_ours(&wanted.path, machine, &Label::parse(label))),
-            _ => return Err(unexpected(machine, &said.text)),
+            "refused" => return Err(self.not_owned(&request.path, machine, &OwnerLabel::parse(label))),
+            _ => return Err(unexpected(machine, &script_output.text)),
         };
-        match Label::parse(label) {
-            Label::Of(owner) => Ok(Ensured { change, seen: claimed(machine, owner, said.own_address) }),
-            _ => Err(unexpected(machine, &said.text)),
+        match OwnerLabel::parse(label) {
+            OwnerLabel::Claimed(owner) => {
+                Ok(EnsureResponse { change, resource: claimed(machine, owner, script_output.own_address) })
+            }
+            _ => Err(unexpected(machine, &script_output.text)),
         }
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
         let former = match self.former.get(path) {
-            None => Ok(Removed::Absent),
+            None => Ok(RemoveOutcome::Absent),
             Some(machine) => self.release(path, machine).await.map_err(|failure| {
-                let remedy = format!("if it is gone for good: `castrum forget {}`", path.name);
-                Failure { message: format!("{}; {remedy}", failure.message), ..failure }
+                let advice = format!("if the host is permanently gone, run `castrum forget {}`", path.name);
+                Failure { message: format!("{}; {advice}", failure.message), ..failure }
             }),
         };
-        if matches!(former, Ok(Removed::Removed)) {
+        if matches!(former, Ok(RemoveOutcome::Removed)) {
             return former;
         }
         if let Some(machine) = self.machines.get(path)
-            && self.release(path, machine).await? == Removed::Removed
+            && self.release(path, machine).await? == RemoveOutcome::Removed
         {
-            return Ok(Removed::Removed);
+            return Ok(RemoveOutcome::Removed);
         }
-        // The blueprint may have moved it: then the label is on another machine.
-        for (other, machine, said) in self.look().await {
+        // The blueprint may have reordered its hosts, so the label may be on another host.
+        for (other, machine, script_output) in self.read_owners().await {
             if other == path {
                 continue;
             }
-            let label = Label::parse(&said?.text);
-            if matches!(&label, Label::Of(owner) if owner.cluster == self.cluster && owner.resource == *path)
+            let label = OwnerLabel::parse(&script_output?.text);
+            if matches!(&label, OwnerLabel::Claimed(owner) if owner.cluster == self.cluster && owner.resource == *path)
             {
                 return self.release(path, machine).await;
             }
@@ -284,31 +298,31 @@ impl Provider for Ssh {
                 .chain(signs.map(ToString::to_string))
                 .collect()
         };
-        let checked = self.everywhere(self.machines.iter(), &CHECK, arguments).await.into_iter();
+        let checked = self.run_on_all(self.machines.iter(), &CHECK, arguments).await.into_iter();
         checked
-            .flat_map(|(path, machine, said)| match said {
-                Err(_) if self.known.contains(path) => Vec::new(),
+            .flat_map(|(path, machine, script_output)| match script_output {
+                Err(_) if self.enrolled.contains(path) => Vec::new(),
                 Err(failure) => vec![failure],
-                Ok(said) => {
-                    let findings = self.findings(path, machine, &said.text).into_iter();
-                    findings.chain(self.address_conflict(machine, &said)).collect()
+                Ok(script_output) => {
+                    let findings = self.findings(path, machine, &script_output.text).into_iter();
+                    findings.chain(self.address_conflict(machine, &script_output)).collect()
                 }
             })
             .collect()
     }
 }
 
-fn lacking(machine: &ExistingMachine, what: &str) -> Failure {
-    if let Some((protocol, number)) = what.strip_prefix("port ").and_then(|port| port.split_once(':')) {
+fn preflight_failure(machine: &ExistingMachine, line: &str) -> Failure {
+    if let Some((protocol, number)) = line.strip_prefix("port ").and_then(|port| port.split_once(':')) {
         let message = format!(
-            "on machine `{}` something listens on port {number}/{protocol} already, which its node needs",
+            "on machine `{}`, another process already listens on port {number}/{protocol}, which the node needs",
             machine.address
         );
         return Failure::new(FailureClass::Unsupported, message).with_hint(format!(
-            "see `ss -lnp 'sport = :{number}'` there, and stop it or use another machine"
+            "find the process with `ss -lnp 'sport = :{number}'` and stop it, or use another machine"
         ));
     }
-    if let Some(path) = what.strip_prefix("file ") {
+    if let Some(path) = line.strip_prefix("file ") {
         let message = format!(
             "on machine `{}`, `{path}` belongs to no cluster, and Castrum would overwrite or delete it",
             machine.address
@@ -317,52 +331,57 @@ fn lacking(machine: &ExistingMachine, what: &str) -> Failure {
             "use another machine, or empty `/opt/castrum`, `/var/lib/castrum` and `/var/log/castrum` and remove all `castrum-*` units",
         );
     }
-    let message = format!("machine `{}` lacks {what}, which nodes need", machine.address);
+    let message = format!("machine `{}` lacks {line}, which nodes need", machine.address);
     Failure::new(FailureClass::Unsupported, message).with_hint("use a machine with Debian 12 and systemd")
 }
 
 fn unexpected(machine: &ExistingMachine, text: &str) -> Failure {
     let shown: String = text.chars().take(200).collect();
-    let message = format!("machine `{}` answered something unexpected: {shown}", machine.address);
+    let message = format!("machine `{}` returned unexpected output: {shown}", machine.address);
     Failure::new(FailureClass::Transient, message)
-        .with_hint("the login shell of the user must print nothing by itself")
+        .with_hint("make sure that the user's login shell prints nothing on startup")
 }
 
-/// Of two machines under one path, the one that can be used counts, and the other shows.
-fn keep(seen: &mut BTreeMap<ResourcePath, ResourceSeen>, found: ResourceSeen) {
-    match seen.get_mut(&found.path) {
+/// Adds a host to `resources`. If two hosts have the same path, keeps the ready one and mentions the other in
+/// its note.
+fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: ObservedResource) {
+    match resources.get_mut(&found.path) {
         None => {
-            seen.insert(found.path.clone(), found);
+            resources.insert(found.path.clone(), found);
         }
-        // A machine may have come to another node, and be looked at for both.
+        // A host that moved to another node is observed under both paths.
         Some(known) if known.id == found.id => {}
         Some(known) if known.ready || !found.ready => {
             known.note = Some(format!("also found on `{}`", found.id));
         }
         Some(known) => {
             let note = format!("also declared as `{}`", known.id);
-            *known = ResourceSeen { note: Some(note), ..found };
+            *known = ObservedResource { note: Some(note), ..found };
         }
     }
 }
 
-/// A machine that is declared no more and does not answer: nobody counts on it any more, and it was not released.
-fn lost(path: &ResourcePath, machine: &ExistingMachine, failure: &Failure) -> ResourceSeen {
+/// The status of an unreachable host that was removed from the blueprint but not released.
+fn unreachable_former_host(
+    path: &ResourcePath,
+    machine: &ExistingMachine,
+    failure: &Failure,
+) -> ObservedResource {
     let (path, id, note) = (path.clone(), machine.address.clone(), Some(failure.message.clone()));
-    ResourceSeen { path, id, spec: None, ready: false, note, machine: None }
+    ObservedResource { path, id, spec: None, ready: false, note, machine: None }
 }
 
-fn claimed(machine: &ExistingMachine, owner: Owner, own: Option<std::net::IpAddr>) -> ResourceSeen {
+fn claimed(machine: &ExistingMachine, owner: Owner, own: Option<std::net::IpAddr>) -> ObservedResource {
     let reached = machine.address.parse().ok();
     let address = machine.private_address.or(own).or(reached);
     let incarnation = Digest::of(format!("{}\0{}", machine.address, owner.claimed_at.0).as_bytes());
-    ResourceSeen {
+    ObservedResource {
         path: owner.resource,
         id: machine.address.clone(),
         spec: owner.spec,
         ready: true,
         note: None,
-        machine: Some(MachineSeen {
+        machine: Some(ObservedMachine {
             address,
             public_address: reached.filter(|reached| Some(*reached) != address),
             power: PowerState::On,
@@ -372,21 +391,21 @@ fn claimed(machine: &ExistingMachine, owner: Owner, own: Option<std::net::IpAddr
     }
 }
 
-/// A machine that did not answer. Whose it is cannot be told, but it is declared, and it did not vanish.
-fn unseen(
+/// The status of an unreachable declared host. Its owner is unknown, but it must not be reported as absent.
+fn unreachable_host(
     path: &ResourcePath,
     machine: &ExistingMachine,
     failure: &Failure,
     taken_at: Timestamp,
-) -> ResourceSeen {
+) -> ObservedResource {
     let reached = machine.address.parse().ok();
-    ResourceSeen {
+    ObservedResource {
         path: path.clone(),
         id: machine.address.clone(),
         spec: None,
         ready: false,
         note: Some(failure.message.clone()),
-        machine: Some(MachineSeen {
+        machine: Some(ObservedMachine {
             address: machine.private_address.or(reached),
             public_address: reached.filter(|_| machine.private_address.is_some()),
             power: PowerState::Unknown,

@@ -1,4 +1,5 @@
-//! Who we are: keys in memory, keys in ssh-agent, key files; in this order, and never a password.
+//! SSH authentication with in-memory keys, ssh-agent keys and key files, in that order. Passwords are never
+//! used.
 
 use std::fmt;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +21,7 @@ pub struct Auth {
     keys: Vec<Arc<PrivateKey>>,
     agent: Option<PathBuf>,
     files: Vec<PathBuf>,
-    /// Somebody named the files; else they are those that are looked for by custom.
+    /// Whether the files were set explicitly instead of being the default key files.
     files_named: bool,
     only_listed: bool,
 }
@@ -56,14 +57,14 @@ impl Auth {
         self
     }
 
-    /// Asks the agent on `socket`.
+    /// Uses the agent on `socket`.
     #[must_use]
     pub fn with_agent(mut self, socket: impl Into<PathBuf>) -> Self {
         self.agent = Some(socket.into());
         self
     }
 
-    /// Asks no agent.
+    /// Disables the agent.
     #[must_use]
     pub fn without_agent(mut self) -> Self {
         self.agent = None;
@@ -78,21 +79,21 @@ impl Auth {
         self
     }
 
-    /// Adds the files of a configuration: behind those that were named, or in place of the customary ones.
+    /// Adds files from the SSH configuration after explicitly set ones, or in place of the defaults.
     #[must_use]
     pub(crate) fn with_configured_files(self, files: &[PathBuf]) -> Self {
         let named = if self.files_named { self.files.clone() } else { Vec::new() };
         self.with_files(named.into_iter().chain(files.iter().cloned()))
     }
 
-    /// Offers of the agent's keys only those whose file is listed (`IdentitiesOnly`).
+    /// Offers only those agent keys whose file is listed (`IdentitiesOnly`).
     #[must_use]
     pub fn only_listed(mut self) -> Self {
         self.only_listed = true;
         self
     }
 
-    /// The same identities but for the keys in memory, which are meant for one host and not for those before it.
+    /// The identities for jump hosts. Excludes in-memory keys, which are only for the destination.
     pub(crate) fn without_keys(&self) -> Self {
         Self { keys: Vec::new(), ..self.clone() }
     }
@@ -105,22 +106,22 @@ pub(crate) async fn authenticate(
     user: &str,
     auth: &Auth,
 ) -> Result<(), SshError> {
-    let mut login = Login { handle, user, tried: Vec::new(), over: false };
+    let mut login = Login { handle, user, tried: Vec::new(), ended: false };
     let done = login.with_memory(auth).await || login.with_agent_and_files(auth).await;
     if done {
         return Ok(());
     }
     let mut tried = login.tried;
     if tried.is_empty() {
-        tried.push("there is none to offer".to_owned());
+        tried.push("no identity is available".to_owned());
     }
     Err(SshError::AuthRefused { address: address.to_owned(), user: user.to_owned(), tried })
 }
 
-/// A key file, as far as it could be read.
+/// The usable content of a key file.
 enum FileKey {
     Usable(Arc<PrivateKey>),
-    /// Only the public half is of use: the agent may hold the other.
+    /// Only the public key is usable, for the given reason. The agent may hold the private key.
     PublicOnly(PublicKey, &'static str),
 }
 
@@ -137,8 +138,8 @@ struct Login<'a, H: Handler> {
     handle: &'a mut Handle<H>,
     user: &'a str,
     tried: Vec<String>,
-    /// The server ended it; more offers are of no use.
-    over: bool,
+    /// The server has ended authentication, so no more identities are offered.
+    ended: bool,
 }
 
 impl<H: Handler> Login<'_, H> {
@@ -168,11 +169,11 @@ impl<H: Handler> Login<'_, H> {
                 }
             }
         }
-        let held = |key: &PublicKey| {
+        let in_agent = |key: &PublicKey| {
             let ids = agent.iter().flat_map(|(_, ids)| ids);
             ids.into_iter().any(|id| public_of(id).key_data() == key.key_data())
         };
-        for (path, file) in files.iter().filter(|(_, file)| !held(file.public())) {
+        for (path, file) in files.iter().filter(|(_, file)| !in_agent(file.public())) {
             let name = path.display().to_string();
             match file {
                 FileKey::Usable(key) if self.offer_key(&name, key.clone()).await => return true,
@@ -184,16 +185,16 @@ impl<H: Handler> Login<'_, H> {
     }
 
     async fn offer_key(&mut self, name: &str, key: Arc<PrivateKey>) -> bool {
-        if self.over {
+        if self.ended {
             return false;
         }
         let key = PrivateKeyWithHashAlg::new(key, None);
         let result = self.handle.authenticate_publickey(self.user, key).await;
-        self.judge(name, result.map_err(|error| error.to_string()))
+        self.record_result(name, result.map_err(|error| error.to_string()))
     }
 
     async fn offer_agent(&mut self, agent: &mut AgentClient<UnixStream>, identity: &AgentIdentity) -> bool {
-        if self.over {
+        if self.ended {
             return false;
         }
         let public = public_of(identity);
@@ -207,18 +208,18 @@ impl<H: Handler> Login<'_, H> {
             }
         };
         let name = format!("{} in the agent", fingerprint(&public));
-        self.judge(&name, result.map_err(|error| error.to_string()))
+        self.record_result(&name, result.map_err(|error| error.to_string()))
     }
 
-    fn judge(&mut self, name: &str, result: Result<AuthResult, String>) -> bool {
+    fn record_result(&mut self, name: &str, result: Result<AuthResult, String>) -> bool {
         let why = match result {
             Ok(AuthResult::Success) => return true,
             Ok(AuthResult::Failure { partial_success: true, remaining_methods }) => {
-                self.over = true;
-                format!("accepted, but the server wants more: {remaining_methods:?}")
+                self.ended = true;
+                format!("accepted, but the server requires further authentication: {remaining_methods:?}")
             }
             Ok(AuthResult::Failure { .. }) if self.handle.is_closed() => {
-                self.over = true;
+                self.ended = true;
                 "refused, and the server ended the session (too many identities?)".to_owned()
             }
             Ok(AuthResult::Failure { .. }) => "refused".to_owned(),
@@ -275,7 +276,7 @@ fn public_of(identity: &AgentIdentity) -> PublicKey {
     }
 }
 
-/// A key file; `None` if there is neither it nor its `.pub`.
+/// Reads a key file. Returns `None` if neither the file nor its `.pub` exists.
 fn read_file(path: &Path) -> Result<Option<FileKey>, String> {
     let Ok(text) = std::fs::read_to_string(path) else {
         let public = read_public(path).or_else(|| PublicKey::read_openssh_file(path).ok());

@@ -1,8 +1,9 @@
-//! `~/.ssh/config`, as far as it decides where a host is, who we are to it and by what its key is known.
+//! Reads the parts of `~/.ssh/config` that set a host's address, the login identity and host key
+//! verification.
 //!
-//! As in OpenSSH the first value wins, but key files add up. `Match` knows `all`, `host`, `originalhost`, `user` and
-//! `localuser`; a block with another criterion never applies, since nothing of the configuration is executed here.
-//! `StrictHostKeyChecking` is read and has no effect: every policy here is as strict as `yes` already.
+//! As in OpenSSH, the first value wins, but key files accumulate. `Match` supports `all`, `host`,
+//! `originalhost`, `user` and `localuser`; a block with another criterion never applies, because this module
+//! executes no commands. `StrictHostKeyChecking` is ignored, because every policy is as strict as `yes`.
 //!
 //! The `ssh2-config` crate (0.9) cannot replace this module: it supports neither `Match` nor `%` tokens.
 
@@ -24,7 +25,7 @@ pub struct ClientConfig {
     local_user: String,
 }
 
-/// One line, with the block that it stands in.
+/// One configuration line and its enclosing block.
 #[derive(Debug, Clone)]
 struct Setting {
     block: Arc<Block>,
@@ -32,22 +33,23 @@ struct Setting {
     words: Vec<String>,
 }
 
-/// When the lines of a block apply; a block inside an included file also needs the one around the `Include`.
+/// The condition of a `Host` or `Match` block. In an included file, the block around the `Include` must match
+/// too.
 #[derive(Debug)]
 struct Block {
-    when: When,
+    when: BlockCondition,
     outer: Option<Arc<Block>>,
 }
 
 #[derive(Debug)]
-enum When {
+enum BlockCondition {
     Always,
     Never,
     Host(Vec<String>),
     Match(Vec<(String, Vec<String>)>),
 }
 
-/// What the configuration says about one host.
+/// The resolved configuration for one host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostSettings {
     /// The address to connect to (`HostName`, else the name itself).
@@ -103,7 +105,7 @@ impl ClientConfig {
     pub fn load(files: &[PathBuf], home: &Path, local_user: &str) -> Result<Self, SshError> {
         let mut reader = Reader { home: home.to_owned(), lines: Vec::new() };
         for file in files {
-            let always = Arc::new(Block { when: When::Always, outer: None });
+            let always = Arc::new(Block { when: BlockCondition::Always, outer: None });
             reader.file(file, &always, 0)?;
         }
         Ok(Self { lines: reader.lines, home: home.to_owned(), local_user: local_user.to_owned() })
@@ -112,7 +114,7 @@ impl ClientConfig {
     /// The configuration in `text`.
     pub fn parse(text: &str, home: &Path, local_user: &str) -> Result<Self, SshError> {
         let mut reader = Reader { home: home.to_owned(), lines: Vec::new() };
-        let always = Arc::new(Block { when: When::Always, outer: None });
+        let always = Arc::new(Block { when: BlockCondition::Always, outer: None });
         reader.text(text, &home.join(".ssh/config"), &always, 0)?;
         Ok(Self { lines: reader.lines, home: home.to_owned(), local_user: local_user.to_owned() })
     }
@@ -121,55 +123,60 @@ impl ClientConfig {
         &self.local_user
     }
 
-    /// What applies to `name`; `user` is the login name, if it is settled already.
+    /// Resolves the settings for host `name`. `user` is the login name, if it is already known.
     pub fn host(&self, name: &str, user: Option<&str>) -> HostSettings {
-        let mut found = Found { name, user, settings: HostSettings::default(), known: [None, None] };
+        let mut resolver =
+            HostResolver { name, user, settings: HostSettings::default(), known_hosts: [None, None] };
         let mut seen: Vec<&str> = Vec::new();
         for line in &self.lines {
             // A keyword's first line wins; only key files add up.
             let adds_up = line.keyword == "identityfile";
-            if (adds_up || !seen.contains(&line.keyword.as_str())) && self.applies(&line.block, &found) {
-                found.take(line);
+            if (adds_up || !seen.contains(&line.keyword.as_str())) && self.applies(&line.block, &resolver) {
+                resolver.apply(line);
                 seen.push(&line.keyword);
             }
         }
-        self.finish(found)
+        self.finish(resolver)
     }
 
-    fn applies(&self, block: &Block, found: &Found<'_>) -> bool {
+    fn applies(&self, block: &Block, resolver: &HostResolver<'_>) -> bool {
         let here = match &block.when {
-            When::Always => true,
-            When::Never => false,
-            When::Host(patterns) => pattern::list_matches(patterns.iter().map(String::as_str), found.name),
-            When::Match(criteria) => criteria.iter().all(|(what, list)| self.fits(what, list, found)),
+            BlockCondition::Always => true,
+            BlockCondition::Never => false,
+            BlockCondition::Host(patterns) => {
+                pattern::list_matches(patterns.iter().map(String::as_str), resolver.name)
+            }
+            BlockCondition::Match(criteria) => {
+                criteria.iter().all(|(criterion, list)| self.fits(criterion, list, resolver))
+            }
         };
-        here && block.outer.as_ref().is_none_or(|outer| self.applies(outer, found))
+        here && block.outer.as_ref().is_none_or(|outer| self.applies(outer, resolver))
     }
 
-    fn fits(&self, what: &str, list: &[String], found: &Found<'_>) -> bool {
-        let host = Some(found.settings.host_name.as_str()).filter(|host| !host.is_empty());
-        let text = match what {
-            "host" => host.unwrap_or(found.name),
-            "originalhost" => found.name,
-            "user" => found.user.or(found.settings.user.as_deref()).unwrap_or(&self.local_user),
+    fn fits(&self, criterion: &str, list: &[String], resolver: &HostResolver<'_>) -> bool {
+        let host = Some(resolver.settings.host_name.as_str()).filter(|host| !host.is_empty());
+        let text = match criterion {
+            "host" => host.unwrap_or(resolver.name),
+            "originalhost" => resolver.name,
+            "user" => resolver.user.or(resolver.settings.user.as_deref()).unwrap_or(&self.local_user),
             _ => &self.local_user,
         };
         pattern::list_matches(list.iter().map(String::as_str), text)
     }
 
-    fn finish(&self, found: Found<'_>) -> HostSettings {
-        let mut settings = found.settings;
+    fn finish(&self, resolver: HostResolver<'_>) -> HostSettings {
+        let mut settings = resolver.settings;
         settings.host_name = match settings.host_name.as_str() {
-            "" => found.name.to_owned(),
-            name => name.replace("%h", found.name).replace("%%", "%"),
+            "" => resolver.name.to_owned(),
+            name => name.replace("%h", resolver.name).replace("%%", "%"),
         };
-        let user = found.user.or(settings.user.as_deref()).unwrap_or(&self.local_user).to_owned();
+        let user = resolver.user.or(settings.user.as_deref()).unwrap_or(&self.local_user).to_owned();
         let port = settings.port.unwrap_or(22).to_string();
         let expand = |path: &Path| {
             let path = path.to_string_lossy();
             let tokens = [
                 ("%h", settings.host_name.as_str()),
-                ("%n", found.name),
+                ("%n", resolver.name),
                 ("%p", &port),
                 ("%r", &user),
                 ("%u", &self.local_user),
@@ -179,7 +186,7 @@ impl ClientConfig {
                 tokens.iter().fold(path.into_owned(), |text, (token, value)| text.replace(token, value));
             in_home(&text.replace("%%", "%"), &self.home)
         };
-        let [user_files, global_files] = found.known;
+        let [user_files, global_files] = resolver.known_hosts;
         let ssh = self.home.join(".ssh");
         let user_files =
             user_files.unwrap_or_else(|| vec![ssh.join("known_hosts"), ssh.join("known_hosts2")]);
@@ -191,17 +198,17 @@ impl ClientConfig {
     }
 }
 
-/// What was gathered for a host so far.
-struct Found<'a> {
+/// Accumulates the settings that apply to one host.
+struct HostResolver<'a> {
     name: &'a str,
     user: Option<&'a str>,
     settings: HostSettings,
-    /// Of the user, of the system.
-    known: [Option<Vec<PathBuf>>; 2],
+    /// The user's and the global `known_hosts` files.
+    known_hosts: [Option<Vec<PathBuf>>; 2],
 }
 
-impl Found<'_> {
-    fn take(&mut self, line: &Setting) {
+impl HostResolver<'_> {
+    fn apply(&mut self, line: &Setting) {
         let Some(first) = line.words.first() else { return };
         let s = &mut self.settings;
         let paths = || line.words.iter().filter(|w| *w != "none").map(PathBuf::from).collect::<Vec<_>>();
@@ -222,8 +229,8 @@ impl Found<'_> {
                 s.proxy_jump = first.split(',').map(|jump| jump.trim().to_owned()).collect();
             }
             "proxycommand" if first != "none" => s.proxy_command = Some(line.words.join(" ")),
-            "userknownhostsfile" => self.known[0] = Some(paths()),
-            "globalknownhostsfile" => self.known[1] = Some(paths()),
+            "userknownhostsfile" => self.known_hosts[0] = Some(paths()),
+            "globalknownhostsfile" => self.known_hosts[1] = Some(paths()),
             "hostkeyalias" => s.host_key_alias = Some(first.clone()),
             _ => {}
         }
@@ -295,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused_with_its_place() {
+    fn invalid_config_is_rejected_with_its_file_and_line() {
         for text in ["Port ssh\n", "\nUser \"me\n", "Host a\n HostName\n"] {
             let error = ClientConfig::parse(text, Path::new(HOME), "me").unwrap_err();
             assert!(error.to_string().starts_with("/home/me/.ssh/config:"), "{error}");

@@ -1,4 +1,4 @@
-//! What can go wrong between here and a command's end on another machine, and what a person can do about it.
+//! SSH errors and their hints for the operator.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,24 +6,24 @@ use std::{fmt, io};
 
 use russh::keys::{HashAlg, PublicKey};
 
-/// A failure of the SSH transport. It never carries a secret: commands do not either.
+/// An SSH error. It contains no secrets, because secrets are never part of a command line.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SshError {
-    /// No TCP connection came about.
+    /// The TCP connection failed.
     #[error("`{address}` cannot be reached")]
     Unreachable {
         /// Host and port.
         address: String,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// A connection came about, but no SSH session.
-    #[error("no SSH session with `{address}`")]
+    /// The TCP connection succeeded, but the SSH handshake failed.
+    #[error("the SSH handshake with `{address}` failed")]
     Handshake {
         /// Host and port.
         address: String,
-        /// What the protocol said.
+        /// The protocol error.
         source: russh::Error,
     },
     /// The server accepts none of the identities.
@@ -33,11 +33,11 @@ pub enum SshError {
         address: String,
         /// The login name.
         user: String,
-        /// Each identity and what became of it.
+        /// Each identity that was tried, with its result.
         tried: Vec<String>,
     },
     /// The host presents another key than the expected one: possibly a man in the middle.
-    #[error("`{address}` presents the host key {found}, but expected is {}", expected.join(" or "))]
+    #[error("`{address}` presents the host key {found}, but the expected key is {}", expected.join(" or "))]
     HostKeyMismatch {
         /// Host and port.
         address: String,
@@ -46,7 +46,7 @@ pub enum SshError {
         /// The fingerprint of the key that was presented.
         found: String,
     },
-    /// Nothing vouches for the host's key.
+    /// The host's key is not in any `known_hosts` file.
     #[error("the host key {found} of `{address}` is not known")]
     HostKeyUnknown {
         /// Host and port.
@@ -55,7 +55,7 @@ pub enum SshError {
         found: String,
         /// The key itself, as a `known_hosts` file or a blueprint would hold it.
         line: String,
-        /// Where it was looked for.
+        /// The files that were searched.
         files: Vec<PathBuf>,
     },
     /// The machine has no proof for its host key yet; it may still be starting.
@@ -73,7 +73,7 @@ pub enum SshError {
         address: String,
         /// The fingerprint of the key that was presented.
         found: String,
-        /// What the verifier said.
+        /// The verifier's error.
         reason: String,
     },
     /// A command ran and failed.
@@ -85,33 +85,33 @@ pub enum SshError {
         command: String,
         /// How it ended.
         status: ExitStatus,
-        /// The end of what it said on standard error.
+        /// The end of the command's standard error.
         stderr: String,
     },
     /// A deadline passed.
-    #[error("{what} took longer than {after:?}")]
+    #[error("{operation} took longer than {after:?}")]
     TimedOut {
-        /// What was under way.
-        what: String,
+        /// The operation that timed out.
+        operation: String,
         /// The deadline.
         after: Duration,
     },
-    /// The session ended under way.
+    /// The session ended during an operation.
     #[error("the session with `{address}` was lost: {reason}")]
     Lost {
         /// Host and port.
         address: String,
-        /// What was seen last.
+        /// The reason for the disconnect.
         reason: String,
     },
     /// The server refused a channel or a command.
-    #[error("`{address}` refused {what}: {reason}")]
+    #[error("`{address}` refused {request}: {reason}")]
     Refused {
         /// Host and port.
         address: String,
-        /// What was asked for.
-        what: String,
-        /// What it said.
+        /// The request that was refused.
+        request: String,
+        /// The server's reason.
         reason: String,
     },
     /// The server refused to open a tunnel.
@@ -124,31 +124,31 @@ pub enum SshError {
         /// The server's reason.
         reason: String,
     },
-    /// What should be sent could not be read.
-    #[error("reading what should be sent")]
+    /// The local source of a command's standard input could not be read.
+    #[error("failed to read the command's input")]
     Source(#[source] io::Error),
     /// A key cannot be used.
     #[error("the key `{name}` cannot be used: {reason}")]
     Key {
-        /// Where it is from.
+        /// The key's file name or description.
         name: String,
-        /// Why.
+        /// The reason why the key is unusable.
         reason: String,
     },
     /// A file cannot be read.
-    #[error("reading `{}`", path.display())]
+    #[error("failed to read `{}`", path.display())]
     File {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// The SSH configuration asks for something impossible.
-    #[error("{place}: {reason}")]
+    /// The SSH configuration is invalid or unsupported.
+    #[error("{location}: {reason}")]
     Config {
         /// File and line, or the host.
-        place: String,
-        /// What is wrong.
+        location: String,
+        /// The description of the problem.
         reason: String,
     },
     /// An argument holds a NUL byte.
@@ -156,12 +156,12 @@ pub enum SshError {
     Argument,
 }
 
-/// The kinds of failure, as a caller decides by them.
+/// The category of an SSH error, for callers that decide whether to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SshErrorKind {
     /// The machine does not answer, or not as an SSH server; it may later.
     Unreachable,
-    /// The machine knows none of our keys, or refuses what was asked.
+    /// The host rejected all identities, or refused a request.
     Refused,
     /// The host key is not the right one.
     HostKey,
@@ -169,9 +169,9 @@ pub enum SshErrorKind {
     Command,
     /// A deadline passed.
     TimedOut,
-    /// The session ended under way.
+    /// The session ended during an operation.
     Lost,
-    /// Something on this side is wrong.
+    /// A local key, file or setting is invalid.
     Local,
 }
 
@@ -197,26 +197,26 @@ impl SshError {
         }
     }
 
-    /// What would help, if that can be told.
+    /// The suggested next step for the operator, if known.
     pub fn hint(&self) -> Option<String> {
         let text = match self {
             Self::Unreachable { source, .. } => return unreachable_hint(source),
             Self::Handshake { source: russh::Error::NoCommonAlgo { .. }, .. } => {
-                "the server offers no algorithm that is accepted here; give it an `ed25519` host key".into()
+                "the server offers no supported algorithm; give it an `ed25519` host key".into()
             }
-            Self::Handshake { .. } => "is it an SSH server that listens there?".into(),
+            Self::Handshake { .. } => "check that an SSH server listens on that port".into(),
             Self::AuthRefused { user, .. } => {
-                format!("put a public key of yours into `authorized_keys` of `{user}`, or load the key into ssh-agent")
+                format!("add your public key to the `authorized_keys` of `{user}`, or load the key into ssh-agent")
             }
             Self::HostKeyMismatch { .. } | Self::HostKeyUnproven { .. } => {
-                "do not go on before you know why; if the machine was made anew, replace the key that is on record".into()
+                "find the cause before you continue; if the machine was re-created, replace the recorded host key".into()
             }
             Self::HostKeyUnknown { line, .. } => {
                 format!("compare it on the machine's console, then declare the host key `{line}`")
             }
             Self::Key { .. } => "load it into ssh-agent (`ssh-add`)".into(),
             Self::TunnelRefused { .. } => {
-                "look at `AllowTcpForwarding` of the server, and whether anything listens there".into()
+                "check the server's `AllowTcpForwarding` setting, and that something listens on the destination port".into()
             }
             _ => return None,
         };
@@ -230,10 +230,10 @@ fn unreachable_hint(source: &io::Error) -> Option<String> {
             "nothing listens on that port; is sshd running, and on this port?"
         }
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-            "there is no route; look at the address, and at VPN or `ProxyJump`"
+            "there is no route to the host; check the address and your VPN or `ProxyJump`"
         }
         io::ErrorKind::TimedOut => "a firewall may be dropping the packets",
-        _ if source.to_string().contains("lookup") => "the name cannot be resolved; look at the address",
+        _ if source.to_string().contains("lookup") => "the host name cannot be resolved; check the address",
         _ => return None,
     };
     Some(text.into())

@@ -10,18 +10,18 @@ use castrum_model::trust::HOST_KEY_PROOF_FILE;
 use russh::keys::{Algorithm, EcdsaCurve, PublicKey};
 
 use crate::error::{SshError, fingerprint};
-use crate::known_hosts::{self, Known};
+use crate::known_hosts::{self, RecordedKeys};
 use crate::target::Target;
 
-/// By what a host key is accepted. None of them is weaker than `StrictHostKeyChecking yes`.
+/// How a host key is verified. Every policy is at least as strict as `StrictHostKeyChecking yes`.
 #[derive(Clone)]
 pub enum HostKeyPolicy {
     /// The key is one of these.
     Pinned(Vec<PublicKey>),
     /// The key is in one of these files.
     KnownHosts(KnownHosts),
-    /// The key is not known yet. It is accepted provisionally, nothing but a public-key signature that is worthless
-    /// elsewhere is given to the host, and the session can be used only after the proof was verified.
+    /// The key is not known yet and is accepted provisionally. The host receives only a session-bound
+    /// public-key signature, and the session is returned only after the host's proof is verified.
     Proven(Arc<dyn HostKeyProof>),
 }
 
@@ -75,7 +75,7 @@ fn verifiable_pins(keys: &[PublicKey], target: &Target) -> Result<Vec<PublicKey>
     Ok(pins)
 }
 
-/// A policy made ready for one host: files are read before the connection, not inside the protocol.
+/// A policy resolved for one host, so that no files are read during the handshake.
 pub(crate) struct HostKeyCheck {
     address: String,
     rule: Rule,
@@ -83,7 +83,7 @@ pub(crate) struct HostKeyCheck {
 
 enum Rule {
     Pinned(Vec<PublicKey>),
-    Known { known: Known, files: Vec<PathBuf> },
+    Known { known: RecordedKeys, files: Vec<PathBuf> },
     Provisional,
 }
 
@@ -104,19 +104,20 @@ impl HostKeyCheck {
         Ok(Self { address: target.to_string(), rule })
     }
 
-    /// The algorithms to ask for: those of the keys on record, or else the host would present another key of its own.
+    /// The host key algorithms to offer. Restricting them to those of the recorded keys stops the host from
+    /// presenting a different key.
     pub(crate) fn algorithms(&self) -> Cow<'static, [Algorithm]> {
         let on_record = match &self.rule {
             Rule::Pinned(keys) => keys.as_slice(),
             Rule::Known { known, .. } => known.trusted.as_slice(),
             Rule::Provisional => &[],
         };
-        let wanted: Vec<Algorithm> =
+        let recorded: Vec<Algorithm> =
             VERIFIABLE.into_iter().filter(|a| on_record.iter().any(|key| key.algorithm() == *a)).collect();
-        Cow::Owned(if wanted.is_empty() { VERIFIABLE.to_vec() } else { wanted })
+        Cow::Owned(if recorded.is_empty() { VERIFIABLE.to_vec() } else { recorded })
     }
 
-    /// Whether `key` is right, as far as that can be told before authentication.
+    /// Verifies `key` during the handshake. A provisional key is verified later, after authentication.
     pub(crate) fn check(&self, key: &PublicKey) -> Result<(), SshError> {
         let same = |other: &PublicKey| other.key_data() == key.key_data();
         match &self.rule {

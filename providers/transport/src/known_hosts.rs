@@ -11,14 +11,14 @@ use crate::pattern;
 
 /// The keys on record for one host.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct RecordedKeys {
     pub(crate) trusted: Vec<PublicKey>,
     pub(crate) revoked: Vec<PublicKey>,
 }
 
-/// What `files` say about `host` on `port`. A file that does not exist says nothing.
-pub(crate) fn look_up(files: &[PathBuf], host: &str, port: u16) -> Result<Known, SshError> {
-    let mut known = Known::default();
+/// Finds the keys for `host` and `port` in `files`. Missing files are skipped.
+pub(crate) fn look_up(files: &[PathBuf], host: &str, port: u16) -> Result<RecordedKeys, SshError> {
+    let mut known = RecordedKeys::default();
     let bracketed = format!("[{host}]:{port}");
     let name = if port == 22 { host } else { bracketed.as_str() };
     for file in files {
@@ -33,27 +33,27 @@ pub(crate) fn look_up(files: &[PathBuf], host: &str, port: u16) -> Result<Known,
     Ok(known)
 }
 
-fn read_into(path: &Path, name: &str, known: &mut Known) -> Result<(), SshError> {
+fn read_into(path: &Path, name: &str, known: &mut RecordedKeys) -> Result<(), SshError> {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(source) => return Err(SshError::File { path: path.to_owned(), source }),
     };
-    // A line that cannot be read vouches for nobody; the others still do.
-    let entries = text.lines().filter_map(|line| normal(line).parse::<Entry>().ok());
+    // Skip malformed lines.
+    let entries = text.lines().filter_map(|line| normalize_whitespace(line).parse::<Entry>().ok());
     for entry in entries.filter(|entry| names_host(entry.host_patterns(), name)) {
         match entry.marker() {
             None => known.trusted.push(entry.public_key().clone()),
             Some(Marker::Revoked) => known.revoked.push(entry.public_key().clone()),
-            // Certificates are not asked for, so an authority vouches for no plain key.
+            // Host certificates are not supported, so ignore certificate authorities.
             Some(Marker::CertAuthority) => {}
         }
     }
     Ok(())
 }
 
-/// One space between fields, no tabs, as the parser wants it.
-fn normal(line: &str) -> String {
+/// Separates fields by single spaces, as the parser requires.
+fn normalize_whitespace(line: &str) -> String {
     line.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
 }
 

@@ -1,12 +1,10 @@
-//! SSH to machines, as the provider and the installer use it: one session per machine, many channels on it.
+//! The SSH client of the `ssh` provider and the CLI: one session per machine, with many channels.
 //!
-//! What is stricter here than in a general SSH client: only public keys authenticate, a host key is never accepted
-//! because a person shrugged, everything has a deadline, and a session that dies wakes whoever waits on it.
+//! It is stricter than a general SSH client: it authenticates only with public keys, never prompts to accept
+//! a host key, applies timeouts, and fails all pending operations when a session dies.
 //!
-//! ```text
-//! ClientConfig ──route──▶ Route ──Session::open──▶ Session ──exec · exec_streaming · tunnel · shell
-//!  ~/.ssh/config          hops                     one TCP connection (or a tunnel of the hop before)
-//! ```
+//! `ClientConfig` resolves a host to a `Route` of hops. `Session::open` connects along the route, and the
+//! `Session` runs commands, tunnels and shells.
 
 mod auth;
 mod config;

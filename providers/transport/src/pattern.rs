@@ -4,7 +4,7 @@
 pub(crate) fn matches(pattern: &str, text: &str) -> bool {
     let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
     let (mut p, mut t) = (0, 0);
-    // Where to go on if the run after the last star has to be longer: no recursion, so no explosion.
+    // The backtracking point after the last `*`. Iterating instead of recursing avoids exponential time.
     let mut retry: Option<(usize, usize)> = None;
     while t < text.len() {
         match pattern.get(p) {

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use crate::error::SshError;
 
-/// `argument` so that a POSIX shell reads it back as one word, unchanged.
+/// Quotes `argument` so that a POSIX shell reads it as one unchanged word.
 ///
-/// A NUL byte cannot be part of an argument, so it is refused. Secrets do not belong in arguments at all: everybody
-/// on the machine can read them; hand them over on standard input.
+/// Fails on a NUL byte. Do not pass secrets as arguments, because every user on the machine can read them;
+/// use standard input.
 pub fn quote(argument: &str) -> Result<Cow<'_, str>, SshError> {
     if argument.contains('\0') {
         return Err(SshError::Argument);

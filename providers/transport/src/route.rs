@@ -1,4 +1,4 @@
-//! The way to a machine: the hosts to jump through, and the machine itself.
+//! The route to a machine: any jump hosts, then the machine itself.
 
 use crate::auth::Auth;
 use crate::config::{ClientConfig, HostSettings};
@@ -6,21 +6,21 @@ use crate::error::SshError;
 use crate::host_key::{HostKeyPolicy, KnownHosts};
 use crate::target::Target;
 
-/// How deep jumps may lead to jumps; more is a circle in the configuration.
-const MOST_HOPS: usize = 8;
+/// The maximum number of jump hosts. More indicates a cycle in the configuration.
+const MAX_HOPS: usize = 8;
 
-/// One host on the way, the machine itself included.
+/// One host on a route: a jump host or the destination.
 #[derive(Clone)]
 pub struct Hop {
-    /// Where it is.
+    /// The host's address, port and user.
     pub target: Target,
-    /// Who we are to it.
+    /// The identities to offer to the host.
     pub auth: Auth,
-    /// By what its host key is accepted.
+    /// How the host key is verified.
     pub policy: HostKeyPolicy,
 }
 
-/// The way to a machine.
+/// The jump hosts and the destination of an SSH connection.
 #[derive(Clone)]
 pub struct Route {
     pub(crate) jumps: Vec<Hop>,
@@ -28,25 +28,25 @@ pub struct Route {
 }
 
 impl Route {
-    /// Straight to the machine.
+    /// A route without jump hosts.
     pub fn direct(target: Target, auth: Auth, policy: HostKeyPolicy) -> Self {
         Self { jumps: Vec::new(), last: Hop { target, auth, policy } }
     }
 
-    /// The same way, with `jump` as the last host before the machine.
+    /// Adds `jump` as the last host before the destination.
     #[must_use]
     pub fn through(mut self, jump: Hop) -> Self {
         self.jumps.push(jump);
         self
     }
 
-    /// The machine that the way leads to.
+    /// The destination of the route.
     pub fn target(&self) -> &Target {
         &self.last.target
     }
 }
 
-/// What is known about a machine before the user's SSH configuration is asked; what is given here wins.
+/// Connection parameters for a machine, which override the user's SSH configuration.
 #[derive(Clone)]
 pub struct RouteRequest {
     /// A host name, an address, or an alias of the configuration.
@@ -57,12 +57,12 @@ pub struct RouteRequest {
     pub user: Option<String>,
     /// The identities; key files of the configuration are added.
     pub auth: Auth,
-    /// By what the host key is accepted; `None`: the `known_hosts` files of the configuration.
+    /// How the host key is verified. `None` uses the configuration's `known_hosts` files.
     pub policy: Option<HostKeyPolicy>,
 }
 
 impl ClientConfig {
-    /// The way to a machine, as this configuration has it.
+    /// Resolves the route to a machine from this configuration.
     pub fn route(&self, request: &RouteRequest) -> Result<Route, SshError> {
         let settings = self.host(&request.name, request.user.as_deref());
         let jumps = self.jumps_of(&request.name, &settings, &request.auth, 0)?;
@@ -94,27 +94,28 @@ impl ClientConfig {
         depth: usize,
     ) -> Result<Vec<Hop>, SshError> {
         let refuse =
-            |reason: &str| SshError::Config { place: format!("host `{name}`"), reason: reason.into() };
+            |reason: &str| SshError::Config { location: format!("host `{name}`"), reason: reason.into() };
         if settings.proxy_jump.is_empty() {
             return match &settings.proxy_command {
                 Some(_) => Err(refuse("`ProxyCommand` is not supported; use `ProxyJump`")),
                 None => Ok(Vec::new()),
             };
         }
-        if depth + settings.proxy_jump.len() > MOST_HOPS {
+        if depth + settings.proxy_jump.len() > MAX_HOPS {
             return Err(refuse("`ProxyJump` goes in a circle, or through too many hosts"));
         }
         let mut hops = Vec::new();
         for (index, jump) in settings.proxy_jump.iter().enumerate() {
             let mut request =
-                parse_jump(jump).ok_or_else(|| refuse("a host of `ProxyJump` cannot be read"))?;
+                parse_jump(jump).ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;
             request.auth = auth.without_keys();
-            let its = self.host(&request.name, request.user.as_deref());
+            let jump_settings = self.host(&request.name, request.user.as_deref());
             // Only the first host is reached from here, so only its own `ProxyJump` has a meaning.
             if index == 0 {
-                hops = self.jumps_of(&request.name, &its, auth, depth + settings.proxy_jump.len())?;
+                hops =
+                    self.jumps_of(&request.name, &jump_settings, auth, depth + settings.proxy_jump.len())?;
             }
-            hops.push(self.hop(&request, &its));
+            hops.push(self.hop(&request, &jump_settings));
         }
         Ok(hops)
     }

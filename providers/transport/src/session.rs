@@ -1,4 +1,4 @@
-//! One authenticated connection to one machine, shared by all who have something to do there.
+//! One authenticated SSH connection to one machine, shared by concurrent operations.
 
 pub(crate) mod exec;
 pub(crate) mod shell;
@@ -23,12 +23,12 @@ use crate::error::SshError;
 use crate::host_key::HostKeyPolicy;
 use crate::quote::quote;
 use crate::route::Route;
-use crate::session::connect::{Client, News};
-use crate::session::stream::Cut;
+use crate::session::connect::{Client, ConnectionInfo};
+use crate::session::stream::AbortSignal;
 use crate::target::Target;
 
 /// How long a machine may take to open a channel or a tunnel.
-pub(crate) const OPENING: Duration = Duration::from_secs(30);
+pub(crate) const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An authenticated session. Clones are the same session; it ends when the last one, and all that was opened on it,
 /// is dropped.
@@ -37,9 +37,9 @@ pub struct Session(Arc<Inner>);
 
 pub(crate) struct Inner {
     pub(crate) handle: Handle<Client>,
-    pub(crate) cut: Arc<Cut>,
-    pub(crate) news: Arc<News>,
-    pub(crate) gone: watch::Receiver<()>,
+    pub(crate) abort: Arc<AbortSignal>,
+    pub(crate) info: Arc<ConnectionInfo>,
+    pub(crate) closed: watch::Receiver<()>,
     pub(crate) address: String,
     pub(crate) user: String,
     pub(crate) host_key: PublicKey,
@@ -49,7 +49,7 @@ pub(crate) struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.cut.cut();
+        self.abort.abort();
     }
 }
 
@@ -60,19 +60,19 @@ impl fmt::Debug for Session {
 }
 
 impl Session {
-    /// Connects to `target` itself and authenticates; all of it takes at most `within`.
+    /// Connects directly to `target` and authenticates, within `time_limit`.
     pub async fn connect(
         target: &Target,
         auth: &Auth,
         policy: HostKeyPolicy,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<Self, SshError> {
-        Self::open(&Route::direct(target.clone(), auth.clone(), policy), within).await
+        Self::open(&Route::direct(target.clone(), auth.clone(), policy), time_limit).await
     }
 
-    /// Connects along `route`; all of it takes at most `within`.
-    pub async fn open(route: &Route, within: Duration) -> Result<Self, SshError> {
-        connect::open(route, within).await
+    /// Connects along `route` and authenticates, within `time_limit`.
+    pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
+        connect::open(route, time_limit).await
     }
 
     pub(crate) fn new(inner: Inner) -> Self {
@@ -109,28 +109,28 @@ impl Session {
         Ok(format!("{sudo}sh -c {}", quote(script)?))
     }
 
-    /// Ends the session politely; those who hold it still find it closed.
+    /// Disconnects gracefully. All clones of the session are closed too.
     pub async fn close(&self) {
         let goodbye = self.0.handle.disconnect(russh::Disconnect::ByApplication, "", "en");
         if matches!(timeout(Duration::from_secs(1), goodbye).await, Ok(Ok(()))) {
-            let _ = timeout(Duration::from_secs(1), self.gone()).await;
+            let _ = timeout(Duration::from_secs(1), self.closed()).await;
         }
-        self.0.cut.cut();
+        self.0.abort.abort();
     }
 
     /// Waits until the session has ended.
-    pub fn gone(&self) -> impl Future<Output = ()> + Send + Sync + use<> {
-        let mut gone = self.0.gone.clone();
-        async move { while gone.changed().await.is_ok() {} }
+    pub fn closed(&self) -> impl Future<Output = ()> + Send + Sync + use<> {
+        let mut closed = self.0.closed.clone();
+        async move { while closed.changed().await.is_ok() {} }
     }
 
-    /// The error for whoever finds the session ended.
+    /// The error for an operation on a session that has ended.
     pub(crate) fn lost(&self) -> SshError {
-        let reason = self.0.news.end.get().map_or("the connection broke off", String::as_str);
+        let reason = self.0.info.end.get().map_or("the connection was interrupted", String::as_str);
         SshError::Lost { address: self.0.address.clone(), reason: reason.to_owned() }
     }
 
-    pub(crate) fn timed_out(&self, what: &str, after: Duration) -> SshError {
-        SshError::TimedOut { what: format!("{what} on `{}`", self.0.address), after }
+    pub(crate) fn timed_out(&self, operation: &str, after: Duration) -> SshError {
+        SshError::TimedOut { operation: format!("{operation} on `{}`", self.0.address), after }
     }
 }

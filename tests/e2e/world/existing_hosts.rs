@@ -1,4 +1,5 @@
-//! Machines that exist already: made by the provider alone, with a user of their own and nothing of Castrum.
+//! Simulates existing hosts: machines that the local provider creates with their own user and without
+//! Castrum.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,37 +11,37 @@ use std::time::Duration;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role};
 use castrum_model::resource::Size;
 use castrum_provider::{
-    Attachments, BootData, ImageSpec, MachineSpec, NetworkSpec, Provider, ResourceSpec, Wanted,
+    Attachments, EnsureRequest, ImageSpec, MachineSpec, NetworkSpec, Provider, ResourceSpec, UserData,
 };
-use castrum_provider_local::{Local, LocalOptions};
+use castrum_provider_local::{LocalOptions, LocalProvider};
 
 use super::faults::enter;
-use super::{block_on, leftovers, program, until, whether};
+use super::{block_on, castrum_binary, leftovers, ok_if, poll_until};
 
-/// In a project folder: whose machines its cluster lives on.
-const NOTE: &str = "ground";
-/// The private key of the machines' user, in the project folder.
+/// File in the project directory that records the cluster ID under which the hosts were created.
+const HOSTS_ID_FILE: &str = "hosts-id";
+/// File in the project directory with the private SSH key of the hosts' user.
 const KEY: &str = "id_ed25519";
 /// The machines' user.
-const USER: &str = "keeper";
+const USER: &str = "deploy";
 
-/// Cloud-init's last word.
+/// The file that cloud-init writes when it finishes.
 const BOOTED: &str = "/var/lib/cloud/data/result.json";
 const BOOT: Duration = Duration::from_mins(5);
 
-/// The machines of one project folder, `rack-1` and so on.
-pub struct Ground {
+/// The existing hosts of one test, named `rack-1`, `rack-2` and so on.
+pub struct ExistingHosts {
     dir: PathBuf,
     cluster: ClusterId,
     addresses: Vec<IpAddr>,
 }
 
-impl Ground {
-    /// Makes the machines. The note comes first, so that a run that is killed leaves nothing that cannot be found.
-    pub(super) fn make(dir: &Path, machines: u32) -> Self {
+impl ExistingHosts {
+    /// Creates the hosts. Writes the ID file first, so that a later run can clean up if this one is killed.
+    pub(super) fn create(dir: &Path, machines: u32) -> Self {
         let unique = format!("{} {:?}", dir.display(), std::time::SystemTime::now());
         let cluster: ClusterId = Digest::of(unique.as_bytes()).short().parse().expect("an id");
-        fs::write(dir.join(NOTE), cluster.as_str()).expect("a note");
+        fs::write(dir.join(HOSTS_ID_FILE), cluster.as_str()).expect("a note");
         let key = new_key(&dir.join(KEY));
         let addresses = block_on(async {
             let provider = local(&cluster);
@@ -49,32 +50,36 @@ impl Ground {
             for (kind, name, spec) in
                 [(ResourceKind::Image, "base", image), (ResourceKind::Network, "main", network)]
             {
-                provider.ensure(&wanted(kind, name, spec, None)).await.expect("what machines need");
+                provider
+                    .ensure(&ensure_request(kind, name, spec, None))
+                    .await
+                    .expect("the image and network are created");
             }
-            let made = (1..=machines).map(|number| {
-                let (provider, wanted) = (provider.clone(), machine(number, &key));
-                async move { provider.ensure(&wanted).await.expect("a machine").seen }
+            let created = (1..=machines).map(|number| {
+                let (provider, request) = (provider.clone(), machine(number, &key));
+                async move { provider.ensure(&request).await.expect("a machine").resource }
             });
-            let made = futures_util::future::join_all(made).await;
-            made.into_iter()
+            let created = futures_util::future::join_all(created).await;
+            created
+                .into_iter()
                 .map(|seen| seen.machine.expect("a machine").address.expect("an address"))
                 .collect()
         });
-        let ground = Self { dir: dir.to_owned(), cluster, addresses };
-        for number in 1..=ground.addresses.len() {
-            until(BOOT, "the machine's first boot", || {
-                whether(ground.try_in(number, &format!("test -s {BOOTED}")).is_ok())
+        let hosts = Self { dir: dir.to_owned(), cluster, addresses };
+        for number in 1..=hosts.addresses.len() {
+            poll_until(BOOT, "the machine's first boot", || {
+                ok_if(hosts.try_exec(number, &format!("test -s {BOOTED}")).is_ok())
             });
-            let booted = ground.inside(number, &format!("cat {BOOTED}"));
+            let booted = hosts.exec(number, &format!("cat {BOOTED}"));
             assert!(booted.contains("\"errors\": []"), "{booted}");
         }
-        ground
+        hosts
     }
 
-    /// The machines as a group of a blueprint lists them.
-    pub(super) fn listed(&self, numbers: impl Iterator<Item = usize>) -> String {
+    /// Formats the hosts as entries of a group's `machines` list in a blueprint.
+    pub(super) fn blueprint_entries(&self, numbers: impl Iterator<Item = usize>) -> String {
         let listed = numbers.map(|number| {
-            let host_key = self.inside(number, "cut -d' ' -f1,2 /etc/ssh/ssh_host_ed25519_key.pub");
+            let host_key = self.exec(number, "cut -d' ' -f1,2 /etc/ssh/ssh_host_ed25519_key.pub");
             format!(
                 "{{ address: {}, user: {USER}, key: {}, hostKey: {} }}",
                 self.addresses[number - 1],
@@ -85,52 +90,52 @@ impl Ground {
         listed.collect::<Vec<_>>().join(", ")
     }
 
-    /// Runs a shell line as root in a machine, past Castrum and SSH; what it wrote.
-    pub fn inside(&self, number: usize, line: &str) -> String {
-        self.try_in(number, line).unwrap_or_else(|said| panic!("`{line}` in rack-{number}: {said}"))
+    /// Runs a shell command as root on a host, bypassing Castrum and SSH, and returns its stdout.
+    pub fn exec(&self, number: usize, line: &str) -> String {
+        self.try_exec(number, line).unwrap_or_else(|message| panic!("`{line}` in rack-{number}: {message}"))
     }
 
-    fn try_in(&self, number: usize, line: &str) -> Result<String, String> {
+    fn try_exec(&self, number: usize, line: &str) -> Result<String, String> {
         self.enter(number, &["--all", "--root", "--wd=/", "sh", "-c", line])
     }
 
-    fn enter(&self, number: usize, words: &[&str]) -> Result<String, String> {
-        let folder = LocalOptions::default().state_root.join(self.cluster.as_str()).join("ground/machine");
-        enter(&folder.join(format!("rack-{number}")), words)
+    fn enter(&self, number: usize, args: &[&str]) -> Result<String, String> {
+        let dir = LocalOptions::default().state_root.join(self.cluster.as_str()).join("onprem/machine");
+        enter(&dir.join(format!("rack-{number}")), args)
     }
 
-    /// Everything about a machine that somebody who lends it would look at, one fact a line.
+    /// Lists a host's processes, files, units, mounts and network state, one item per line.
     pub fn inventory(&self, number: usize) -> BTreeSet<String> {
-        let mut facts = lines("", &self.inside(number, INVENTORY));
-        for (what, words) in NETWORK {
-            let said = self.enter(number, &[&["--net"], *words].concat());
-            facts.extend(lines(what, &said.expect("the network is told")));
+        let mut facts = lines("", &self.exec(number, INVENTORY));
+        for (prefix, args) in NETWORK {
+            let message = self.enter(number, &[&["--net"], *args].concat());
+            facts.extend(lines(prefix, &message.expect("the network state is readable")));
         }
         facts
     }
 
-    /// The rules for packets of a machine that has been lent, by the tool that the cluster's engine brought.
-    pub fn rules(&self, number: usize) -> BTreeSet<String> {
-        lines("", &self.inside(number, "/tmp/tables iptables-save 2>/dev/null"))
+    /// A host's firewall rules, read with the iptables binary that `save_iptables_binary` copied.
+    pub fn firewall_rules(&self, number: usize) -> BTreeSet<String> {
+        lines("", &self.exec(number, "/tmp/tables iptables-save 2>/dev/null"))
     }
 
-    /// Puts the tool where a release does not look.
-    pub fn keep_tables(&self, number: usize) {
-        self.inside(number, KEEP_TABLES);
+    /// Copies Docker's bundled iptables to `/tmp`, where it survives `destroy`.
+    pub fn save_iptables_binary(&self, number: usize) {
+        self.exec(number, SAVE_IPTABLES);
     }
 }
 
-/// Inside a machine, all of it but what changes by itself or by being looked at:
+/// Lists a host's state, except for the parts that change by themselves or through inspection:
 ///
-/// - logs, temporary folders, and what systemd keeps of units, clocks and sessions (`/var/log`, `/tmp`, `/var/tmp`,
+/// - logs, temporary directories and systemd's runtime state (`/var/log`, `/tmp`, `/var/tmp`,
 ///   `/var/lib/systemd`, `/run/systemd`);
-/// - that somebody logs in: the session, its user manager, the message of the day, what `sudo` remembers;
-/// - the copies that account tools keep of what they changed last (`/etc/passwd-` and its like);
-/// - how many connections the kernel follows just now.
+/// - traces of logins: the session, its user manager, the message of the day and `sudo` timestamps;
+/// - backup files of account tools, such as `/etc/passwd-`;
+/// - the kernel's current count of tracked connections.
 const INVENTORY: &str = r#"
 for process in /proc/[0-9]*; do
     [ "$(readlink $process/ns/pid)" = "$(readlink /proc/1/ns/pid)" ] || continue
-    # This very shell and its children are not the machine's.
+    # Skip this shell and its children.
     [ "$(awk '/^PPid/ {print $2}' $process/status)" != 0 ] || [ $process = /proc/1 ] || continue
     [ "$(awk '/^PPid/ {print $2}' $process/status)" != $$ ] || continue
     sed 's/^/process /' $process/comm
@@ -147,7 +152,8 @@ find /sys/fs/cgroup -type d -path '*castrum*' | sed 's/^/group /'
 find /proc/sys/net -type f ! -name nf_conntrack_count -exec grep -H . {} + 2>/dev/null | sed 's/^/setting /'
 "#;
 
-/// In a machine's network, by the tools of this machine.
+/// Commands that list a host's network state. They run in its network namespace with the test machine's
+/// tools.
 const NETWORK: &[(&str, &[&str])] = &[
     ("port ", &["sh", "-c", "ss -Hlntu | awk '{print $1, $5}'"]),
     ("link ", &["sh", "-c", "ip -o link | awk '{print $2}'"]),
@@ -155,7 +161,7 @@ const NETWORK: &[(&str, &[&str])] = &[
     ("route ", &["ip", "route"]),
 ];
 
-const KEEP_TABLES: &str = r#"
+const SAVE_IPTABLES: &str = r#"
 set -e
 cp -rL /opt/castrum/active/docker/store/usr/lib/x86_64-linux-gnu /tmp/lib
 cp -L /opt/castrum/active/docker/store/usr/sbin/xtables-nft-multi /tmp/lib/multi
@@ -163,21 +169,21 @@ printf '#!/bin/sh\nLD_LIBRARY_PATH=/tmp/lib XTABLES_LIBDIR=/tmp/lib/xtables exec
 chmod 755 /tmp/tables
 "#;
 
-fn lines(what: &str, text: &str) -> BTreeSet<String> {
-    text.lines().map(|line| format!("{what}{line}")).collect()
+fn lines(prefix: &str, text: &str) -> BTreeSet<String> {
+    text.lines().map(|line| format!("{prefix}{line}")).collect()
 }
 
-/// Removes the machines of a project folder; what stays.
-pub(super) fn raze(dir: &Path) -> Vec<String> {
-    let Ok(note) = fs::read_to_string(dir.join(NOTE)) else { return Vec::new() };
-    // A run that was killed while it wrote the note had made nothing.
+/// Deletes the existing hosts of a project directory, and returns the resources that remain.
+pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
+    let Ok(note) = fs::read_to_string(dir.join(HOSTS_ID_FILE)) else { return Vec::new() };
+    // An unparsable ID means that the run was killed while writing the file, before it created any host.
     let Ok(cluster) = note.parse::<ClusterId>() else { return Vec::new() };
     if leftovers(&cluster).is_empty() {
         return Vec::new();
     }
     block_on(async {
         let provider = local(&cluster);
-        for path in provider.observe().await.seen.keys().rev() {
+        for path in provider.observe().await.resources.keys().rev() {
             if let Err(failure) = provider.remove(path).await {
                 eprintln!("`{path}`: {failure}");
             }
@@ -186,9 +192,9 @@ pub(super) fn raze(dir: &Path) -> Vec<String> {
     leftovers(&cluster)
 }
 
-fn local(cluster: &ClusterId) -> Local {
-    let options = LocalOptions { launcher: program(), ..LocalOptions::default() };
-    Local::new(cluster.clone(), "ground".parse().expect("a name"), options)
+fn local(cluster: &ClusterId) -> LocalProvider {
+    let options = LocalOptions { launcher: castrum_binary(), ..LocalOptions::default() };
+    LocalProvider::new(cluster.clone(), "onprem".parse().expect("a name"), options)
 }
 
 fn new_key(path: &Path) -> String {
@@ -198,7 +204,7 @@ fn new_key(path: &Path) -> String {
     fs::read_to_string(path.with_extension("pub")).expect("a public key").trim().to_owned()
 }
 
-fn machine(number: u32, key: &str) -> Wanted {
+fn machine(number: u32, key: &str) -> EnsureRequest {
     let name = format!("rack-{number}");
     let spec = MachineSpec {
         node: name.parse().expect("a name"),
@@ -212,15 +218,20 @@ fn machine(number: u32, key: &str) -> Wanted {
         attached: Attachments::default(),
         settings: [].into(),
     };
-    let told = format!(
+    let cloud_config = format!(
         "#cloud-config\nlocale: 'false'\nssh_genkeytypes: [ed25519]\nusers:\n- name: {USER}\n  shell: /bin/bash\n  \
          sudo: 'ALL=(ALL) NOPASSWD:ALL'\n  ssh_authorized_keys: ['{key}']\n"
     );
     let spec = ResourceSpec::Machine(Box::new(spec));
-    wanted(ResourceKind::Machine, &name, spec, Some(BootData::new(told)))
+    ensure_request(ResourceKind::Machine, &name, spec, Some(UserData::new(cloud_config)))
 }
 
-fn wanted(kind: ResourceKind, name: &str, spec: ResourceSpec, boot_data: Option<BootData>) -> Wanted {
-    let path = ResourcePath { site: "ground".parse().expect("a name"), kind, name: name.to_owned() };
-    Wanted { path, spec, boot_data }
+fn ensure_request(
+    kind: ResourceKind,
+    name: &str,
+    spec: ResourceSpec,
+    user_data: Option<UserData>,
+) -> EnsureRequest {
+    let path = ResourcePath { site: "onprem".parse().expect("a name"), kind, name: name.to_owned() };
+    EnsureRequest { path, spec, user_data }
 }

@@ -1,5 +1,4 @@
-//! Before the machines, past Castrum and their network: what befalls a node whose cable is cut, whose power fails, whose disk
-//! is full.
+//! Injects faults into nodes, bypassing Castrum and the network: partitions, power loss and full disks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,10 +8,11 @@ use std::time::Duration;
 use castrum_model::names::Digest;
 use castrum_provider::PowerState;
 
-use super::{World, until, whether};
+use super::{TestCluster, ok_if, poll_until};
 
-const SOON: Duration = Duration::from_mins(2);
-/// Rules for packets, by the tool that the cluster's engine brought to every node; ours are in one chain.
+const TIMEOUT: Duration = Duration::from_mins(2);
+/// Defines the shell function `tables`, which runs Docker's bundled iptables. All test rules are in the chain
+/// `CUT`.
 const TABLES: &str = "
 store=/opt/castrum/active/docker/store/usr
 export LD_LIBRARY_PATH=$store/lib/x86_64-linux-gnu XTABLES_LIBDIR=$store/lib/x86_64-linux-gnu/xtables
@@ -23,47 +23,48 @@ for way in INPUT OUTPUT; do tables -D $way -j CUT; done 2>/dev/null
 tables -F CUT 2>/dev/null && tables -X CUT
 tables -S | grep -q CUT && exit 1 || exit 0
 ";
-/// Puts what lies in a folder of a node on a small disk, but for the folders that are named: they stay where they are.
-const SMALL: &str = "
+/// Moves the node agent's directories onto 16 MiB file systems. The named subdirectories stay on the original
+/// disk.
+const SHRINK_DISKS: &str = "
 small() {
-    folder=$1 new=/run/small$1; shift
+    dir=$1 new=/run/small$1; shift
     mkdir -p $new && mount -t tmpfs -o size=16m,mode=755 small $new
     for large in \"$@\"; do
-        [ -d $folder/$large ] || continue
-        mkdir $new/$large && mount --rbind $folder/$large $new/$large
+        [ -d $dir/$large ] || continue
+        mkdir $new/$large && mount --rbind $dir/$large $new/$large
     done
-    (cd $folder && for each in * .[!.]*; do
+    (cd $dir && for each in * .[!.]*; do
         [ -e $each ] || [ -L $each ] || continue
         [ -e $new/$each ] || cp -a $each $new/
     done)
-    mount --rbind $new $folder
+    mount --rbind $new $dir
 }
 set -e
 small /opt/castrum store bin
-small /var/lib/castrum depot docker containerd etcd prometheus router
+small /var/lib/castrum artifacts docker containerd etcd prometheus router
 ";
 
-/// Which packets between a node and the others are lost.
+/// Which packets a network partition drops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cut {
-    /// Those from it: no other node hears it. Whoever stands outside of the cluster does.
-    Out,
-    /// Those to it: it hears no other node.
-    In,
-    /// All, as when its cable is pulled: nobody hears it either.
-    Cable,
-    /// Those from outside of the cluster, as where only masters have an address that is reached from there.
+pub enum Partition {
+    /// Packets from the node to other nodes. Clients outside the cluster can still reach it.
+    Outbound,
+    /// Packets from other nodes to the node.
+    Inbound,
+    /// All packets, as if the network cable were pulled.
+    Full,
+    /// Packets from outside the cluster, as if the node had no public address.
     Outside,
-    /// Those to one TCP port of it.
+    /// Packets to one TCP port of the node.
     Port(u16),
 }
 
-/// Runs words in the namespaces of the machine in `folder`; what they wrote.
-pub(super) fn enter(folder: &Path, words: &[&str]) -> Result<String, String> {
-    let init = init(folder)?;
+/// Runs `nsenter` with `args` on the machine whose state is in `dir`, and returns the output.
+pub(super) fn enter(dir: &Path, args: &[&str]) -> Result<String, String> {
+    let init = init_pid(dir)?;
     let ran = Command::new("nsenter")
         .args(["--target", &init.to_string()])
-        .args(words)
+        .args(args)
         .stdin(Stdio::null())
         .output()
         .expect("`nsenter` starts");
@@ -71,94 +72,94 @@ pub(super) fn enter(folder: &Path, words: &[&str]) -> Result<String, String> {
     if ran.status.success() { Ok(text(&ran.stdout)) } else { Err(text(&ran.stderr) + &text(&ran.stdout)) }
 }
 
-/// The PID 1 of the machine in `folder`.
-fn init(folder: &Path) -> Result<i32, String> {
-    let text = fs::read(folder.join("init.json")).map_err(|error| error.to_string())?;
+/// The host PID of the init process of the machine whose state is in `dir`.
+fn init_pid(dir: &Path) -> Result<i32, String> {
+    let text = fs::read(dir.join("init.json")).map_err(|error| error.to_string())?;
     let init: serde_json::Value = serde_json::from_slice(&text).map_err(|error| error.to_string())?;
     init["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| init.to_string())
 }
 
-impl World {
-    pub(super) fn machine(&self, node: &str) -> PathBuf {
+impl TestCluster {
+    pub(super) fn machine_dir(&self, node: &str) -> PathBuf {
         Path::new("/var/lib/castrum/local").join(self.id().as_str()).join("here/machine").join(node)
     }
 
-    /// Runs a shell line as root in a node; what it wrote.
-    pub fn inside(&self, node: &str, line: &str) -> String {
-        let words = ["--all", "--root", "--wd=/", "sh", "-c", line];
-        enter(&self.machine(node), &words).unwrap_or_else(|said| panic!("`{line}` in {node}: {said}"))
+    /// Runs a shell command as root on a node through `nsenter`, and returns its stdout.
+    pub fn exec(&self, node: &str, line: &str) -> String {
+        let args = ["--all", "--root", "--wd=/", "sh", "-c", line];
+        enter(&self.machine_dir(node), &args)
+            .unwrap_or_else(|message| panic!("`{line}` in {node}: {message}"))
     }
 
-    /// Where a node's files are on this machine, as long as it runs.
+    /// The host path of a running node's root directory.
     pub fn root(&self, node: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/root", init(&self.machine(node)).expect("a PID 1")))
+        PathBuf::from(format!("/proc/{}/root", init_pid(&self.machine_dir(node)).expect("a PID 1")))
     }
 
-    /// Bends a blob in a node's depot as a bad disk does. The second time it is as it was.
-    pub fn bend(&self, node: &str, blob: &Digest) {
-        let path = self.root(node).join("var/lib/castrum/depot").join(blob.to_string());
+    /// Flips one bit of a blob in a node's artifact store. A second call restores the blob.
+    pub fn toggle_blob_corruption(&self, node: &str, blob: &Digest) {
+        let path = self.root(node).join("var/lib/castrum/artifacts").join(blob.to_string());
         let mut bytes = fs::read(&path).expect("the blob");
         bytes[999] ^= 1;
-        fs::write(&path, bytes).expect("bent");
+        fs::write(&path, bytes).expect("the blob is written");
     }
 
-    /// Takes the power away, without a word to the system.
+    /// Simulates power loss by killing the node's init process.
     pub fn cut_power(&self, node: &str) {
-        let init = init(&self.machine(node)).expect("a PID 1");
-        let init = rustix::process::Pid::from_raw(init).expect("a number of a process");
+        let init = init_pid(&self.machine_dir(node)).expect("a PID 1");
+        let init = rustix::process::Pid::from_raw(init).expect("a valid PID");
         rustix::process::kill_process(init, rustix::process::Signal::KILL).expect("it is killed");
-        until(SOON, "the machine to be off", || whether(self.machines()[node].1 == PowerState::Off));
+        poll_until(TIMEOUT, "the machine to be off", || ok_if(self.machines()[node].1 == PowerState::Off));
     }
 
-    /// Cuts a node off from all others.
-    pub fn cut(&self, node: &str, cut: Cut) {
+    /// Drops a node's packets as `cut` specifies.
+    pub fn partition(&self, node: &str, cut: Partition) {
         let others: Vec<&String> = self.nodes().iter().filter(|other| *other != node).collect();
         let drop_from = |from: &str| format!("tables -A CUT -s {} -j DROP\n", self.address(from));
         let rules = |node: &str, rules: &str| {
             let line = format!("{TABLES}\nset -e\ntables -N CUT\n{rules}\ntables -I INPUT -j CUT");
-            self.inside(node, &line);
+            self.exec(node, &line);
         };
         match cut {
-            Cut::Outside => {
+            Partition::Outside => {
                 let let_in =
                     |other: &&String| format!("tables -A CUT -s {} -j RETURN\n", self.address(other));
                 let let_in: String = others.iter().map(let_in).collect();
                 rules(node, &format!("tables -A CUT -i lo -j RETURN\n{let_in}tables -A CUT -j DROP"));
             }
-            Cut::In => {
+            Partition::Inbound => {
                 rules(node, &others.iter().map(|other| drop_from(other)).collect::<String>());
             }
-            Cut::Port(port) => rules(node, &format!("tables -A CUT ! -i lo -p tcp --dport {port} -j DROP")),
-            Cut::Out => others.iter().for_each(|other| rules(other, &drop_from(node))),
-            Cut::Cable => rules(
+            Partition::Port(port) => {
+                rules(node, &format!("tables -A CUT ! -i lo -p tcp --dport {port} -j DROP"));
+            }
+            Partition::Outbound => others.iter().for_each(|other| rules(other, &drop_from(node))),
+            Partition::Full => rules(
                 node,
                 "tables -A CUT -i lo -j RETURN\ntables -A CUT -o lo -j RETURN\ntables -A CUT -j DROP\ntables -I OUTPUT -j CUT",
             ),
         }
     }
 
-    /// Mends what was cut.
-    pub fn heal(&self) {
+    /// Removes all network partitions.
+    pub fn heal_partitions(&self) {
         for node in self.nodes() {
-            self.inside(node, &format!("{TABLES}{HEAL}"));
+            self.exec(node, &format!("{TABLES}{HEAL}"));
         }
     }
 
-    /// Puts what a node's agent writes on small disks, for as long as the node runs.
-    pub fn small_disks(&self, node: &str) {
-        self.inside(node, SMALL);
+    /// Moves the directories that the node agent writes to onto small file systems, until the node restarts.
+    pub fn shrink_disks(&self, node: &str) {
+        self.exec(node, SHRINK_DISKS);
     }
 
-    /// Leaves nothing free on the disk with `folder`.
-    pub fn fill(&self, node: &str, folder: &str) {
-        self.inside(
-            node,
-            &format!("dd if=/dev/zero of={folder}/filled bs=64k 2>/dev/null; test -s {folder}/filled"),
-        );
+    /// Fills the file system that contains `dir`.
+    pub fn fill_disk(&self, node: &str, dir: &str) {
+        self.exec(node, &format!("dd if=/dev/zero of={dir}/filled bs=64k 2>/dev/null; test -s {dir}/filled"));
     }
 
-    /// Makes room again.
-    pub fn make_room(&self, node: &str, folder: &str) {
-        self.inside(node, &format!("rm {folder}/filled"));
+    /// Frees the space that `fill_disk` used.
+    pub fn free_disk(&self, node: &str, dir: &str) {
+        self.exec(node, &format!("rm {dir}/filled"));
     }
 }

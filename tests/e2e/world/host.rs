@@ -1,60 +1,60 @@
-//! What this machine has of a cluster, counted without asking the provider: a double of anything would show here.
+//! Counts a cluster's resources on the host without asking the provider, to detect duplicates.
 
 use std::fs;
 use std::time::Duration;
 
-use super::{World, until};
+use super::{TestCluster, poll_until};
 
-/// What makes a cluster's nodes on this machine.
+/// Counts of the host resources that make up a cluster's nodes.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Machinery {
-    /// Folders of machines.
+pub struct HostResourceCounts {
+    /// Machine state directories.
     pub machines: usize,
-    /// Bridges and cables.
+    /// Bridges and veth links.
     pub links: usize,
-    /// Control groups of nodes.
-    pub groups: usize,
+    /// Cgroups of nodes.
+    pub cgroups: usize,
     /// Processes that are PID 1 of a node.
     pub inits: usize,
-    /// Network namespaces that nodes' PID 1 are in.
+    /// Distinct network namespaces of the nodes' init processes.
     pub networks: usize,
 }
 
-/// The machinery of so many nodes.
-pub fn machinery(nodes: usize) -> Machinery {
-    Machinery { machines: nodes, links: nodes + 1, groups: nodes, inits: nodes, networks: nodes }
+/// The expected counts for a cluster of `nodes` nodes.
+pub fn expected_host_resources(nodes: usize) -> HostResourceCounts {
+    HostResourceCounts { machines: nodes, links: nodes + 1, cgroups: nodes, inits: nodes, networks: nodes }
 }
 
-impl World {
-    /// What is there of this cluster.
-    pub fn machinery(&self) -> Machinery {
+impl TestCluster {
+    /// Counts this cluster's resources on the host.
+    pub fn host_resources(&self) -> HostResourceCounts {
         let id = self.id();
-        let folders = |path: String| {
+        let count_dirs = |path: String| {
             let entries = fs::read_dir(path).into_iter().flatten().flatten();
             entries.filter(|entry| entry.path().is_dir()).count()
         };
-        let inits = inits(id.as_str());
+        let inits = init_pids(id.as_str());
         let mut networks: Vec<_> =
             inits.iter().filter_map(|pid| fs::read_link(format!("/proc/{pid}/ns/net")).ok()).collect();
         networks.sort();
         networks.dedup();
-        Machinery {
-            machines: folders(format!("/var/lib/castrum/local/{id}/here/machine")),
+        HostResourceCounts {
+            machines: count_dirs(format!("/var/lib/castrum/local/{id}/here/machine")),
             links: links(id.as_str()).len(),
-            groups: folders(group_folder(id.as_str())),
+            cgroups: count_dirs(cgroup_dir(id.as_str())),
             inits: inits.len(),
             networks: networks.len(),
         }
     }
 
-    /// Fails if anything is there twice, or is missing.
-    pub fn assert_nothing_double(&self) {
+    /// Asserts that no host resource or swarm member is duplicated or missing.
+    pub fn assert_no_duplicates(&self) {
         let links = links(self.id().as_str());
-        assert_eq!(self.machinery(), machinery(self.nodes().len()), "{links:#?}");
+        assert_eq!(self.host_resources(), expected_host_resources(self.nodes().len()), "{links:#?}");
         let mut declared: Vec<_> = self.nodes().iter().map(|node| format!("{node} Ready")).collect();
         declared.sort();
-        // A new leader knows of nobody how they are, until they have come to it.
-        until(Duration::from_mins(3), &format!("the members of the swarm to be {declared:?}"), || {
+        // A new swarm leader reports nodes as unknown until they reconnect to it.
+        poll_until(Duration::from_mins(3), &format!("the members of the swarm to be {declared:?}"), || {
             let members = self.swarm_members("masters-1", "{{.Hostname}} {{.Status}}");
             if members == declared { Ok(()) } else { Err(members.join(", ")) }
         });
@@ -71,17 +71,17 @@ fn links(id: &str) -> Vec<String> {
     labelled.collect()
 }
 
-fn group_folder(id: &str) -> String {
+fn cgroup_dir(id: &str) -> String {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mount = mounts.lines().find_map(|line| {
-        let mut words = line.split(' ').skip(1);
-        let place = words.next()?;
-        (words.next()? == "cgroup2").then(|| place.to_owned())
+        let mut args = line.split(' ').skip(1);
+        let mount_point = args.next()?;
+        (args.next()? == "cgroup2").then(|| mount_point.to_owned())
     });
     format!("{}/castrum/{id}/here", mount.unwrap_or_else(|| "/sys/fs/cgroup".to_owned()))
 }
 
-fn inits(id: &str) -> Vec<u32> {
+fn init_pids(id: &str) -> Vec<u32> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     pids.filter(|pid| {
@@ -89,7 +89,7 @@ fn inits(id: &str) -> Vec<u32> {
         let status = read("status");
         let spaces = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
         let numbers: Vec<_> = spaces.split_ascii_whitespace().collect();
-        // Containers inside nodes have a third number; the dead are listed until somebody asks how they ended.
+        // Containers inside nodes have a third PID. Zombies stay listed until they are reaped.
         let lives = !status.lines().any(|line| line.starts_with("State:\tZ"));
         lives && numbers.len() == 2 && numbers[1] == "1" && read("cgroup").contains(id)
     })

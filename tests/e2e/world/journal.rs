@@ -1,59 +1,59 @@
-//! The journal as a test reads it: while a run goes on, and afterwards.
+//! Reads the journal, during a run or afterwards.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 
-use super::{APPLY, Running, catch};
+use super::{APPLY_TIMEOUT, RunningProcess, poll_fast_until};
 
 const FILE: &str = ".castrum/journal.jsonl";
 
-/// A run whose events are read as they come, each once.
-pub struct Followed {
-    /// Its process.
-    pub run: Running,
+/// A running command whose journal events are read as they are written.
+pub struct FollowedRun {
+    /// The `castrum` process.
+    pub run: RunningProcess,
     path: PathBuf,
-    /// Bytes of the journal that are behind.
-    read: u64,
+    /// The number of journal bytes already consumed.
+    offset: u64,
 }
 
-impl Followed {
-    pub(super) fn start(dir: &Path, start: impl FnOnce() -> Running) -> Self {
+impl FollowedRun {
+    pub(super) fn start(dir: &Path, start: impl FnOnce() -> RunningProcess) -> Self {
         let path = dir.join(FILE);
         let read = path.metadata().map_or(0, |file| file.len());
-        Self { run: start(), path, read }
+        Self { run: start(), path, offset: read }
     }
 
-    /// Waits for the next event in which something is found. The run must not end before.
+    /// Waits for the next event for which `find` returns a value. Panics if the run ends first.
     #[track_caller]
-    pub fn find<T>(&mut self, what: &str, find: impl Fn(&Event) -> Option<T>) -> T {
-        let found = catch(APPLY, what, || {
+    pub fn find<T>(&mut self, description: &str, find: impl Fn(&Event) -> Option<T>) -> T {
+        let found = poll_fast_until(APPLY_TIMEOUT, description, || {
             let ended = self.run.has_ended();
             let found = std::iter::from_fn(|| self.line())
                 .find_map(|line| find(&serde_json::from_slice(&line).ok()?));
             if found.is_some() || ended { Ok(found) } else { Err("nothing".to_owned()) }
         });
         let Some(found) = found else {
-            panic!("the run ended before `{what}`\n{}", self.run.said(-1).tail())
+            panic!("the run ended before `{description}`\n{}", self.run.output(-1).tail())
         };
         found
     }
 
-    /// Waits for the next such event.
+    /// Waits for the next event that matches `predicate`.
     #[track_caller]
-    pub fn reach(&mut self, what: &str, is_it: impl Fn(&Event) -> bool) {
-        self.find(what, |event| is_it(event).then_some(()));
+    pub fn wait_for_event(&mut self, description: &str, predicate: impl Fn(&Event) -> bool) {
+        self.find(description, |event| predicate(event).then_some(()));
     }
 
-    /// The next line, once it is whole.
+    /// Returns the next line, or `None` if it is not complete yet.
     fn line(&mut self) -> Option<Vec<u8>> {
         let (mut file, mut line) = (File::open(&self.path).ok()?, Vec::new());
-        file.seek(SeekFrom::Start(self.read)).expect("a place in the journal");
+        file.seek(SeekFrom::Start(self.offset)).expect("the journal is seekable");
         let length = BufReader::new(file).read_until(b'\n', &mut line).expect("the journal is read");
         line.pop_if(|last| *last == b'\n')?;
-        self.read += length as u64;
+        self.offset += length as u64;
         Some(line)
     }
 }
@@ -75,10 +75,10 @@ impl Journal {
         &self.0[first..]
     }
 
-    /// The steps that the last run began.
+    /// The IDs of the steps that the last run started.
     pub fn last_steps(&self) -> Vec<String> {
-        let steps = self.last_run().iter().filter_map(|event| match &event.what {
-            What::StepStarted { id, .. } => Some(id.to_string()),
+        let steps = self.last_run().iter().filter_map(|event| match &event.kind {
+            EventKind::StepStarted { id, .. } => Some(id.to_string()),
             _ => None,
         });
         steps.collect()
@@ -92,37 +92,39 @@ impl Journal {
     }
 }
 
-/// Whether an event is of this kind, as the journal writes it.
-pub fn is(event: &Event, kind: &str) -> bool {
-    serde_json::to_value(&event.what).is_ok_and(|value| value["event"] == kind)
+/// Whether the event's serialized `event` field equals `kind`.
+pub fn is_event(event: &Event, kind: &str) -> bool {
+    serde_json::to_value(&event.kind).is_ok_and(|value| value["event"] == kind)
 }
 
-/// Whether an event is of this kind and of the step whose id begins like this.
-pub fn of_step(event: &Event, kind: &str, step: &str) -> bool {
-    let of = match &event.what {
-        What::StepStarted { id, .. } | What::StepDone { id, .. } | What::StepFailed { id, .. } => {
-            id.to_string().starts_with(step)
-        }
+/// Whether the event has this `kind` and belongs to a step whose ID starts with `step`.
+pub fn is_step_event(event: &Event, kind: &str, step: &str) -> bool {
+    let matches_step = match &event.kind {
+        EventKind::StepStarted { id, .. }
+        | EventKind::StepDone { id, .. }
+        | EventKind::StepFailed { id, .. } => id.to_string().starts_with(step),
         _ => false,
     };
-    of && is(event, kind)
+    matches_step && is_event(event, kind)
 }
 
-/// Whether an event is of this kind and of this node.
-pub fn of_node(event: &Event, kind: &str, name: &str) -> bool {
-    let of = match &event.what {
-        What::NodeAdmitted { node } | What::NodeRefused { node, .. } | What::NodeHeard { node } => {
-            node.as_str() == name
-        }
+/// Whether the event has this `kind` and concerns the node `name`.
+pub fn is_node_event(event: &Event, kind: &str, name: &str) -> bool {
+    let matches_node = match &event.kind {
+        EventKind::NodeJoined { node }
+        | EventKind::NodeRefused { node, .. }
+        | EventKind::NodeReachable { node } => node.as_str() == name,
         _ => false,
     };
-    of && is(event, kind)
+    matches_node && is_event(event, kind)
 }
 
-/// Whether an event tells that a component of a node is in this phase.
-pub fn of_component(event: &Event, of: &str, is_in: &str) -> bool {
-    match &event.what {
-        What::ComponentPhase { component, phase, .. } => component.as_str() == of && phase.as_str() == is_in,
+/// Whether the event reports that the component `name` entered `expected_phase` on some node.
+pub fn is_component_phase(event: &Event, name: &str, expected_phase: &str) -> bool {
+    match &event.kind {
+        EventKind::ComponentPhase { component, phase, .. } => {
+            component.as_str() == name && phase.as_str() == expected_phase
+        }
         _ => false,
     }
 }

@@ -1,4 +1,5 @@
-//! A cluster of its own for each test: its project folder, the program run in it, and what is left of it afterwards.
+//! The test harness. Gives each test its own cluster and project directory, runs `castrum` there, and cleans
+//! up afterwards.
 
 mod existing_hosts;
 mod faults;
@@ -19,70 +20,71 @@ use std::time::Duration;
 
 use castrum_model::names::ClusterId;
 
-pub use existing_hosts::Ground;
-pub use faults::Cut;
-pub use journal::{Followed, Journal, is, of_component, of_node, of_step};
-pub use monitor::Witness;
-pub use process::{Ran, Running, catch, until, whether};
+pub use existing_hosts::ExistingHosts;
+pub use faults::Partition;
+pub use journal::{FollowedRun, Journal, is_component_phase, is_event, is_node_event, is_step_event};
+pub use monitor::AvailabilityMonitor;
+pub use process::{RunOutput, RunningProcess, ok_if, poll_fast_until, poll_until};
 pub use site::block_on;
-use slots::Turn;
+use slots::ClusterSlot;
 
-/// The folder of all project folders of these tests; names in it tell the next run what a killed one left.
+/// The parent of all test project directories. A later run uses it to find the leftovers of killed runs.
 const PROJECTS: &str = "/var/tmp/castrum-e2e";
 
-/// No apply of these tests takes longer, even on a busy machine.
-pub const APPLY: Duration = Duration::from_mins(10);
-const DESTROY: Duration = Duration::from_mins(5);
+/// Timeout for one `apply`, sufficient even on a busy machine.
+pub const APPLY_TIMEOUT: Duration = Duration::from_mins(10);
+const DESTROY_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Three masters, a private agent and a public one.
 pub const LARGE: &[(&str, &str, u32)] =
     &[("masters", "master", 3), ("agents", "agent", 1), ("public", "public-agent", 1)];
-/// One of each.
+/// One master, one private agent and one public agent.
 pub const SMALL: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 1), ("public", "public-agent", 1)];
 
-/// One cluster and its project folder. Dropping it removes both, and fails the test if anything stays.
-pub struct World {
+/// A test's cluster and project directory. Dropping it deletes both, and fails the test if anything is left.
+pub struct TestCluster {
     dir: PathBuf,
     nodes: Vec<String>,
-    _turn: Turn,
+    _slot: ClusterSlot,
 }
 
-impl World {
-    /// A project folder with a blueprint of these groups; nothing is made yet.
+impl TestCluster {
+    /// Creates a project directory with a blueprint for `groups`. Does not create any machines.
     pub fn new(name: &str, groups: &[(&str, &str, u32)], limits: &str) -> Self {
-        let (dir, turn) = project(name);
+        let (dir, slot) = project(name);
         let mut text = heading(name, "local");
         for (group, role, count) in groups {
-            writeln!(text, "  {group}: {{ role: {role}, count: {count} }}").expect("a String takes all");
+            writeln!(text, "  {group}: {{ role: {role}, count: {count} }}")
+                .expect("writing to a `String` cannot fail");
         }
         text.push_str("stack: { name: swarm }\n");
         text.push_str(limits);
-        Self::with(dir, turn, groups, &text)
+        Self::with(dir, slot, groups, &text)
     }
 
-    /// A project folder with a blueprint of these groups, on machines that exist already.
-    pub fn on_ground(name: &str, groups: &[(&str, &str, u32)]) -> (Self, Ground) {
-        let (dir, turn) = project(name);
-        // From here on dropping the world removes what was made, whatever happens.
-        let world = Self::with(dir, turn, groups, "");
-        let ground = Ground::make(&world.dir, groups.iter().map(|(_, _, count)| count).sum());
+    /// Creates simulated existing hosts and a project directory whose blueprint assigns them to `groups`.
+    pub fn on_existing_hosts(name: &str, groups: &[(&str, &str, u32)]) -> (Self, ExistingHosts) {
+        let (dir, slot) = project(name);
+        // Built first, so that its `Drop` deletes the hosts even if the rest of the setup panics.
+        let world = Self::with(dir, slot, groups, "");
+        let hosts = ExistingHosts::create(&world.dir, groups.iter().map(|(_, _, count)| count).sum());
         let (mut text, mut numbers) = (heading(name, "ssh"), 1..);
         for (group, role, count) in groups {
-            let machines = ground.listed(numbers.by_ref().take(*count as usize));
+            let machines = hosts.blueprint_entries(numbers.by_ref().take(*count as usize));
             writeln!(text, "  {group}: {{ role: {role}, machines: [{machines}] }}")
-                .expect("a String takes all");
+                .expect("writing to a `String` cannot fail");
         }
         text.push_str("stack: { name: swarm }\n");
         fs::write(world.blueprint(), text).expect("a blueprint");
-        (world, ground)
+        (world, hosts)
     }
 
-    fn with(dir: PathBuf, turn: Turn, groups: &[(&str, &str, u32)], blueprint: &str) -> Self {
+    fn with(dir: PathBuf, slot: ClusterSlot, groups: &[(&str, &str, u32)], blueprint: &str) -> Self {
         fs::write(dir.join("cluster.yaml"), blueprint).expect("a blueprint");
         let nodes =
             groups.iter().flat_map(|(group, _, count)| (1..=*count).map(move |n| format!("{group}-{n}")));
-        Self { nodes: nodes.collect(), dir, _turn: turn }
+        Self { nodes: nodes.collect(), dir, _slot: slot }
     }
 
     /// The names of all declared nodes.
@@ -90,17 +92,17 @@ impl World {
         &self.nodes
     }
 
-    /// The project folder.
+    /// The project directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The blueprint.
+    /// The path of the blueprint.
     pub fn blueprint(&self) -> PathBuf {
         self.dir.join("cluster.yaml")
     }
 
-    /// Declares something else in the place of what the blueprint says.
+    /// Replaces `from` with `to` in the blueprint. Panics if `from` does not occur.
     pub fn edit(&self, from: &str, to: &str) {
         let text = fs::read_to_string(self.blueprint()).expect("a blueprint");
         assert!(text.contains(from), "no `{from}`\n{text}");
@@ -112,60 +114,61 @@ impl World {
         cluster_id(&self.dir).expect("a lock file")
     }
 
-    /// The program, to be run in a project folder: with keys of its own, and the artifact cache of this machine.
+    /// Builds a `castrum` command that runs in `dir`, with the test's own keys and the machine's shared
+    /// artifact cache.
     pub fn castrum_in(&self, dir: &Path) -> Command {
         castrum(dir, &self.dir.join("config"))
     }
 
-    /// Starts the program in this project folder.
-    pub fn start(&self, words: &[&str]) -> Running {
+    /// Starts `castrum` in the project directory.
+    pub fn start(&self, args: &[&str]) -> RunningProcess {
         let mut command = self.castrum_in(&self.dir);
-        command.args(words);
-        Running::start(command, &self.dir)
+        command.args(args);
+        RunningProcess::start(command, &self.dir)
     }
 
-    /// The same, for whoever waits for a moment of the run.
-    pub fn follow(&self, words: &[&str]) -> Followed {
-        Followed::start(&self.dir, || self.start(words))
+    /// Starts `castrum` and follows its journal, so that the test can wait for specific events.
+    pub fn follow(&self, args: &[&str]) -> FollowedRun {
+        FollowedRun::start(&self.dir, || self.start(args))
     }
 
-    /// Applies the blueprint, and waits for the end.
+    /// Runs `castrum apply` and waits for it to exit.
     #[track_caller]
-    pub fn apply(&self) -> Ran {
-        self.start(&["apply", "--yes"]).wait(APPLY)
+    pub fn apply(&self) -> RunOutput {
+        self.start(&["apply", "--yes"]).wait(APPLY_TIMEOUT)
     }
 
     /// Applies the blueprint, which must succeed.
     #[track_caller]
-    pub fn apply_well(&self) -> Ran {
+    pub fn apply_ok(&self) -> RunOutput {
         let ran = self.apply();
         assert_eq!(ran.code, 0, "apply has failed\n{}", ran.tail());
         ran
     }
 
-    /// Removes the cluster; afterwards nothing of it may be on the machine.
-    pub fn destroy_well(&self) {
+    /// Destroys the cluster, and asserts that it left nothing on the host.
+    pub fn destroy_ok(&self) {
         let id = self.id();
-        let ran = self.start(&["destroy", "--yes"]).wait(DESTROY);
+        let ran = self.start(&["destroy", "--yes"]).wait(DESTROY_TIMEOUT);
         assert_eq!(ran.code, 0, "destroy has failed\n{}", ran.tail());
         let left = leftovers(&id);
         assert!(left.is_empty(), "destroy left {left:#?}");
     }
 
-    /// What was written down of all runs so far.
+    /// Reads the journal of all runs so far.
     pub fn journal(&self) -> Journal {
         Journal::read(&self.dir)
     }
 }
 
-impl Drop for World {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         let failing = std::thread::panicking();
         if failing {
             eprintln!("the end of the journal:\n{}", self.journal().tail(200));
-            eprintln!("what components said last:\n{}", said_last(&self.dir));
+            eprintln!("the last log lines of the components:\n{}", recent_node_logs(&self.dir));
         }
-        let left = sweep(&self.dir);
+        let left = clean_up(&self.dir);
         assert!(failing || left.is_empty(), "left behind: {left:#?}");
         if !left.is_empty() {
             eprintln!("left behind: {left:#?}");
@@ -173,20 +176,21 @@ impl Drop for World {
     }
 }
 
-/// The last lines of the agent's log, and of all components', on every node that is still there.
-fn said_last(project: &Path) -> String {
+/// The last log lines of the node agent and all components, from every node that still exists.
+fn recent_node_logs(project: &Path) -> String {
     let Some(id) = cluster_id(project) else { return String::new() };
     let root = format!("/var/lib/castrum/local/{id}");
     let script = "find \"$0\" -path '*/upper/var/log/journal/*' -type d | sort | while read -r dir; do \
         echo \"-- $dir\"; for unit in castrum-agent 'castrum-*'; do \
         journalctl -D \"$dir\" -u \"$unit\" --no-pager -n 60 -o short-precise | cut -c1-400; done; done";
-    let told = Command::new("bash").args(["-c", script, &root]).output();
-    told.map_or_else(|error| error.to_string(), |told| String::from_utf8_lossy(&told.stdout).into_owned())
+    let output = Command::new("bash").args(["-c", script, &root]).output();
+    output
+        .map_or_else(|error| error.to_string(), |output| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The programs under test.
-pub fn program() -> PathBuf {
-    let built = || castrum_tests::footprint::built("castrum");
+/// The path of the `castrum` binary under test.
+pub fn castrum_binary() -> PathBuf {
+    let built = || castrum_tests::footprint::binary_path("castrum");
     let path = std::env::var_os("CASTRUM_BIN").map_or_else(built, PathBuf::from);
     assert!(
         path.is_file(),
@@ -196,12 +200,12 @@ pub fn program() -> PathBuf {
     std::path::absolute(path).expect("a path")
 }
 
-/// An empty project folder, once it is its turn.
-fn project(name: &str) -> (PathBuf, Turn) {
+/// Waits for a free cluster slot, and creates an empty project directory.
+fn project(name: &str) -> (PathBuf, ClusterSlot) {
     assert!(rustix::process::geteuid().is_root(), "nodes are made of namespaces: run these tests as root");
     let dir = Path::new(PROJECTS).join(format!("{name}-{}", std::process::id()));
-    let turn = Turn::take(&dir);
-    (dir, turn)
+    let slot = ClusterSlot::acquire(&dir);
+    (dir, slot)
 }
 
 fn heading(name: &str, provider: &str) -> String {
@@ -209,7 +213,7 @@ fn heading(name: &str, provider: &str) -> String {
 }
 
 fn castrum(dir: &Path, config: &Path) -> Command {
-    let mut command = Command::new(program());
+    let mut command = Command::new(castrum_binary());
     command.current_dir(dir).env("XDG_CONFIG_HOME", config).env_remove("CASTRUM_BLUEPRINT");
     command.env_remove("CASTRUM_OUTPUT").env_remove("CASTRUM_LOG");
     command
@@ -224,31 +228,33 @@ fn leftovers(id: &ClusterId) -> Vec<String> {
     castrum_provider_local::leftovers(id, &castrum_provider_local::LocalOptions::default())
 }
 
-/// Where the state lay in a bucket, that went with the server of the test: the lock file in the folder is enough.
-fn forget_the_place(dir: &Path) {
+/// Removes the `state` section from the blueprint. The test's S3 emulator is gone, and the local lock file is
+/// enough for `destroy`.
+fn remove_state_backend(dir: &Path) {
     let path = dir.join("cluster.yaml");
     let text = fs::read_to_string(&path).expect("a blueprint");
     let kept: String = text.split_inclusive('\n').filter(|line| !line.starts_with("state:")).collect();
     fs::write(path, kept).expect("written");
 }
 
-/// Destroys the cluster of a project folder, if there is one, and removes the folder unless something stays.
-fn sweep(dir: &Path) -> Vec<String> {
+/// Destroys the project's cluster, if any, and returns the leftovers. Removes the directory if there are
+/// none.
+fn clean_up(dir: &Path) -> Vec<String> {
     let mut left = Vec::new();
     if let Some(id) = cluster_id(dir).filter(|id| !leftovers(id).is_empty()) {
-        forget_the_place(dir);
-        // An apply of a killed test may still be at work; it ends by itself.
-        until(APPLY, "the cluster to be destroyed", || {
+        remove_state_backend(dir);
+        // Retries while the cluster is locked, because the `apply` of a killed test may still be running.
+        poll_until(APPLY_TIMEOUT, "the cluster to be destroyed", || {
             let mut command = castrum(dir, &dir.join("config"));
             command.args(["destroy", "--yes"]);
-            let ran = Running::start(command, dir).wait(DESTROY);
+            let ran = RunningProcess::start(command, dir).wait(DESTROY_TIMEOUT);
             if ran.code == 12 { Err(ran.tail()) } else { Ok(()) }
         });
         left = leftovers(&id);
     }
-    left.extend(existing_hosts::raze(dir));
+    left.extend(existing_hosts::delete_hosts(dir));
     if left.is_empty() {
-        fs::remove_dir_all(dir).expect("the project folder is removed");
+        fs::remove_dir_all(dir).expect("the project directory is removed");
     }
     left
 }

@@ -1,20 +1,20 @@
-"""Looks at a cluster from outside, on and on: which masters' etcd answer, which public agents serve, and what is written.
+"""Monitors a cluster's availability from outside: etcd members, edge proxies and etcd writes.
 
-Every tenth of a second one line: the masters that answer, the public agents that serve (each `-` for none), how many writes
-were taken, and the longest time in milliseconds without one since the line before. A line on standard input ends it: then it
-counts what it wrote at each master that answers.
+Prints one line every 100 ms: the masters that respond, the public agents that serve (each `-` if none), the number
+of successful writes, and the longest gap between writes in milliseconds since the previous line. A line on stdin
+stops the monitor, which then counts the written keys on each master that responds.
 """
 import base64, http.client, json, ssl, sys, threading, time
 
-folder, masters, public = sys.argv[1], json.loads(sys.argv[2]), json.loads(sys.argv[3])
-context = ssl.create_default_context(cafile=folder + "/ca.pem")
-context.load_cert_chain(folder + "/certificate.pem", folder + "/key.pem")
-STORE, EDGE = 2379, 80
-# One that does not answer within this time is away.
-PATIENCE = 3
-# One that takes no write within this time is passed over for the next.
-WRITE = 2
-answering, serving, over = {}, {}, threading.Event()
+pki_dir, masters, public = sys.argv[1], json.loads(sys.argv[2]), json.loads(sys.argv[3])
+context = ssl.create_default_context(cafile=pki_dir + "/ca.pem")
+context.load_cert_chain(pki_dir + "/certificate.pem", pki_dir + "/key.pem")
+ETCD, EDGE = 2379, 80
+# Seconds without a response before a node counts as down.
+PROBE_TIMEOUT = 3
+# Seconds before a write is retried on the next master.
+WRITE_TIMEOUT = 2
+responding, serving, stopped = {}, {}, threading.Event()
 written, last, gap = 0, time.monotonic(), 0.0
 
 
@@ -22,79 +22,79 @@ def encode(text):
     return base64.b64encode(text.encode()).decode()
 
 
-class Line:
-    """A connection that is kept for as long as it answers; to the port of the store with the certificate."""
+class Connection:
+    """A keep-alive connection. Connections to etcd use the client certificate."""
 
-    def __init__(self, address, port, patience):
-        words = {"timeout": patience} if port == EDGE else {"timeout": patience, "context": context}
+    def __init__(self, address, port, timeout):
+        options = {"timeout": timeout} if port == EDGE else {"timeout": timeout, "context": context}
         kind = http.client.HTTPConnection if port == EDGE else http.client.HTTPSConnection
-        self.to = kind(address, port, **words)
+        self.client = kind(address, port, **options)
 
-    def ask(self, method, path, body=None):
-        """The status and the text of an answer; `None` without one."""
+    def send(self, method, path, body=None):
+        """Returns the status and body of the response, or `None` on failure."""
         try:
-            self.to.request(method, path, body)
-            answer = self.to.getresponse()
-            return answer.status, answer.read()
+            self.client.request(method, path, body)
+            response = self.client.getresponse()
+            return response.status, response.read()
         except (OSError, http.client.HTTPException):
-            self.to.close()
+            self.client.close()
             return None
 
 
-def watch(name, line, path, found, good):
-    """Whoever was not heard is asked once more at once: a connection that was kept ends with the process at its other end."""
-    while not over.is_set():
-        answer = line.ask("GET", path) or line.ask("GET", path)
-        found[name] = answer is not None and good(answer[0])
+def watch(name, connection, path, results, is_up):
+    """Polls one node. Retries a failure once, because a restart of the server breaks the keep-alive connection."""
+    while not stopped.is_set():
+        response = connection.send("GET", path) or connection.send("GET", path)
+        results[name] = response is not None and is_up(response[0])
         time.sleep(0.1)
 
 
 def write():
     global written, last, gap
-    lines = [Line(address, STORE, WRITE) for address in masters.values()]
-    while not over.is_set():
-        body = json.dumps({"key": encode("witness/%09d" % written), "value": encode("x")})
-        # The one that took the last write is asked first.
-        for line in list(lines):
-            answer = line.ask("POST", "/v3/kv/put", body)
-            if answer is not None and answer[0] == 200:
+    connections = [Connection(address, ETCD, WRITE_TIMEOUT) for address in masters.values()]
+    while not stopped.is_set():
+        body = json.dumps({"key": encode("monitor/%09d" % written), "value": encode("x")})
+        # Try the master that accepted the last write first.
+        for connection in list(connections):
+            response = connection.send("POST", "/v3/kv/put", body)
+            if response is not None and response[0] == 200:
                 now = time.monotonic()
                 written, gap, last = written + 1, max(gap, now - last), now
                 break
-            lines.append(lines.pop(0))
+            connections.append(connections.pop(0))
         time.sleep(0.05)
 
 
 def count(address):
-    body = json.dumps({"key": encode("witness/"), "range_end": encode("witness0"), "count_only": True})
-    answer = Line(address, STORE, 10).ask("POST", "/v3/kv/range", body)
-    return int(json.loads(answer[1]).get("count", 0)) if answer and answer[0] == 200 else None
+    body = json.dumps({"key": encode("monitor/"), "range_end": encode("monitor0"), "count_only": True})
+    response = Connection(address, ETCD, 10).send("POST", "/v3/kv/range", body)
+    return int(json.loads(response[1]).get("count", 0)) if response and response[0] == 200 else None
 
 
-def tell():
+def report():
     global gap
-    while not over.is_set():
+    while not stopped.is_set():
         time.sleep(0.1)
-        here = [",".join(sorted(name for name, ok in found.items() if ok)) or "-" for found in (answering, serving)]
-        quiet, gap = max(gap, time.monotonic() - last), 0.0
-        print(*here, written, int(quiet * 1000), flush=True)
+        available = [",".join(sorted(name for name, ok in results.items() if ok)) or "-" for results in (responding, serving)]
+        longest_gap, gap = max(gap, time.monotonic() - last), 0.0
+        print(*available, written, int(longest_gap * 1000), flush=True)
 
 
 for name, address in masters.items():
-    # A store without a leader answers, and says that it is not well: it is there.
-    line = Line(address, STORE, PATIENCE)
-    threading.Thread(target=watch, args=(name, line, "/health", answering, lambda _: True), daemon=True).start()
+    # Any response counts, because an etcd member without a leader is running but reports itself unhealthy.
+    connection = Connection(address, ETCD, PROBE_TIMEOUT)
+    threading.Thread(target=watch, args=(name, connection, "/health", responding, lambda _: True), daemon=True).start()
 for name, address in public.items():
-    line = Line(address, EDGE, PATIENCE)
+    connection = Connection(address, EDGE, PROBE_TIMEOUT)
     threading.Thread(
-        target=watch, args=(name, line, "/.castrum/edge", serving, lambda status: status == 200), daemon=True
+        target=watch, args=(name, connection, "/.castrum/edge", serving, lambda status: status == 200), daemon=True
     ).start()
 writer = threading.Thread(target=write, daemon=True)
 writer.start()
-teller = threading.Thread(target=tell, daemon=True)
-teller.start()
+reporter = threading.Thread(target=report, daemon=True)
+reporter.start()
 sys.stdin.readline()
-over.set()
-teller.join()
+stopped.set()
+reporter.join()
 writer.join()
 print("end", written, json.dumps({name: count(address) for name, address in masters.items()}), flush=True)

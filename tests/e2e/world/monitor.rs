@@ -1,4 +1,4 @@
-//! Somebody outside who looks at a cluster all the while, and writes to its quorum store: what was seen, as numbers.
+//! An external monitor that continuously probes a cluster and writes to its etcd, to measure availability.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,138 +8,140 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::{World, until, whether};
+use super::{TestCluster, ok_if, poll_until};
 
 const SCRIPT: &str = include_str!("monitor.py");
-const SOON: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Looks ten times a second, until it is dropped.
-pub struct Witness {
+/// Probes the masters and public agents ten times per second until it is dropped.
+pub struct AvailabilityMonitor {
     child: Child,
-    told: PathBuf,
+    output_path: PathBuf,
     nodes: BTreeSet<String>,
 }
 
-/// What was seen in a while.
+/// Availability statistics for a range of samples.
 #[derive(Debug, Default)]
-pub struct Seen {
-    /// How often it was looked.
-    pub looks: usize,
-    /// How many masters' stores answered, and how often.
+pub struct AvailabilityStats {
+    /// The number of samples.
+    pub samples: usize,
+    /// Histogram from the number of responding etcd members to the number of samples.
     pub masters: BTreeMap<usize, usize>,
-    /// How many public agents served, and how often.
+    /// Histogram from the number of serving public agents to the number of samples.
     pub public: BTreeMap<usize, usize>,
-    /// Who did not answer at some look.
-    pub away: BTreeSet<String>,
-    /// The longest time without a write.
-    pub quiet: Duration,
+    /// The nodes that did not respond in at least one sample.
+    pub unavailable: BTreeSet<String>,
+    /// The longest time without a successful etcd write.
+    pub longest_write_gap: Duration,
 }
 
-impl Witness {
-    /// Begins to look. Whoever leaves the cluster or moves is missed from then on.
-    pub fn of(world: &World) -> Self {
-        let dir = world.dir().join("witness");
-        fs::create_dir_all(&dir).expect("a folder");
+impl AvailabilityMonitor {
+    /// Starts monitoring. A node that is later removed or changes its address counts as unavailable.
+    pub fn start(world: &TestCluster) -> Self {
+        let dir = world.dir().join("monitor");
+        fs::create_dir_all(&dir).expect("a directory");
         let trust = world.trust();
         let identity = trust.identity().expect("a certificate");
         fs::write(dir.join("ca.pem"), trust.ca_pem()).expect("written");
         fs::write(dir.join("certificate.pem"), &identity.certificate.pem).expect("written");
         fs::write(dir.join("key.pem"), identity.private_key_pem().as_bytes()).expect("written");
         let machines = world.machines();
-        let of = |group: &str| -> BTreeMap<&String, String> {
+        let addresses = |group: &str| -> BTreeMap<&String, String> {
             let all = machines.iter().filter(|(name, _)| name.starts_with(group));
             all.map(|(name, (address, _))| (name, address.to_string())).collect()
         };
-        let (masters, public) = (of("masters-"), of("public-"));
+        let (masters, public) = (addresses("masters-"), addresses("public-"));
         let nodes = masters.keys().chain(public.keys()).map(|name| (*name).clone()).collect();
         let json = |group: &BTreeMap<&String, String>| serde_json::to_string(group).expect("JSON");
-        let told = dir.join("told");
+        let output_path = dir.join("samples");
         let child = Command::new("python3")
             .args(["-c", SCRIPT])
             .arg(&dir)
             .args([json(&masters), json(&public)])
             .stdin(Stdio::piped())
-            .stdout(File::create(&told).expect("a file"))
+            .stdout(File::create(&output_path).expect("a file"))
             .spawn()
             .expect("`python3` starts");
-        let witness = Self { child, told, nodes };
-        until(SOON, "a first look at all", || {
-            let away = witness.lines(0).last().map(|line| witness.away(line));
-            away.map_or_else(
-                || whether(false),
-                |away| if away.is_empty() { Ok(()) } else { Err(format!("{away:?}")) },
+        let monitor = Self { child, output_path, nodes };
+        poll_until(TIMEOUT, "all nodes to respond to the monitor", || {
+            let unavailable = monitor.lines(0).last().map(|line| monitor.unavailable(line));
+            unavailable.map_or_else(
+                || ok_if(false),
+                |unavailable| if unavailable.is_empty() { Ok(()) } else { Err(format!("{unavailable:?}")) },
             )
         });
-        witness
+        monitor
     }
 
-    /// How often was looked so far.
-    pub fn looks(&self) -> usize {
+    /// The number of samples so far.
+    pub fn samples(&self) -> usize {
         self.lines(0).len()
     }
 
-    /// What was seen after so many looks.
-    pub fn since(&self, looks: usize) -> Seen {
-        let mut seen = Seen::default();
-        for line in self.lines(looks) {
-            seen.looks += 1;
-            *seen.masters.entry(names(&line, 0).len()).or_default() += 1;
-            *seen.public.entry(names(&line, 1).len()).or_default() += 1;
-            seen.away.extend(self.away(&line));
-            seen.quiet = seen.quiet.max(Duration::from_millis(number(&line, 3)));
+    /// Statistics for the samples after the first `samples`.
+    pub fn since(&self, samples: usize) -> AvailabilityStats {
+        let mut stats = AvailabilityStats::default();
+        for line in self.lines(samples) {
+            stats.samples += 1;
+            *stats.masters.entry(names(&line, 0).len()).or_default() += 1;
+            *stats.public.entry(names(&line, 1).len()).or_default() += 1;
+            stats.unavailable.extend(self.unavailable(&line));
+            stats.longest_write_gap = stats.longest_write_gap.max(Duration::from_millis(number(&line, 3)));
         }
-        seen
+        stats
     }
 
-    /// Ends: how many writes were taken, and how many of them each master has.
-    pub fn end(mut self) -> (u64, BTreeMap<String, u64>) {
+    /// Stops the monitor. Returns the number of acknowledged writes, and how many of them each master has.
+    pub fn finish(mut self) -> (u64, BTreeMap<String, u64>) {
         self.child.stdin.take().expect("a pipe").write_all(b"\n").expect("it listens");
-        until(SOON, "the last count", || whether(self.child.try_wait().expect("a child of ours").is_some()));
-        let text = fs::read_to_string(&self.told).expect("what it told");
+        poll_until(TIMEOUT, "the last count", || {
+            ok_if(self.child.try_wait().expect("the child process can be waited for").is_some())
+        });
+        let text = fs::read_to_string(&self.output_path).expect("the monitor's output");
         let last = text.lines().last().and_then(|line| line.strip_prefix("end ")).expect("a last line");
         let (written, found) = last.split_once(' ').expect("two words");
         (written.parse().expect("a number"), serde_json::from_str(found).expect("a count of each master"))
     }
 
     fn lines(&self, from: usize) -> Vec<String> {
-        let text = fs::read_to_string(&self.told).unwrap_or_default();
+        let text = fs::read_to_string(&self.output_path).unwrap_or_default();
         let whole = text.rfind('\n').map_or("", |end| &text[..end]);
         whole.lines().skip(from).map(str::to_owned).collect()
     }
 
-    fn away(&self, line: &str) -> BTreeSet<String> {
+    fn unavailable(&self, line: &str) -> BTreeSet<String> {
         let here: BTreeSet<&str> = names(line, 0).into_iter().chain(names(line, 1)).collect();
         self.nodes.iter().filter(|node| !here.contains(node.as_str())).cloned().collect()
     }
 }
 
-impl Drop for Witness {
+impl Drop for AvailabilityMonitor {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-impl Seen {
-    /// Of how many masters the store answered at the least.
-    pub fn least_masters(&self) -> usize {
+impl AvailabilityStats {
+    /// The smallest number of responding etcd members in any sample.
+    pub fn min_masters(&self) -> usize {
         self.masters.keys().next().copied().unwrap_or_default()
     }
 
-    /// How many public agents served at the least.
-    pub fn least_public(&self) -> usize {
+    /// The smallest number of serving public agents in any sample.
+    pub fn min_public(&self) -> usize {
         self.public.keys().next().copied().unwrap_or_default()
     }
 }
 
-impl fmt::Display for Seen {
+impl fmt::Display for AvailabilityStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { looks, masters, public, away, quiet } = self;
+        let Self { samples, masters, public, unavailable, longest_write_gap } = self;
         write!(
             f,
-            "{looks} looks; masters' stores that answered: {masters:?}, public agents that served: {public:?}, "
+            "{samples} samples; responding etcd members: {masters:?}, serving public agents: {public:?}, "
         )?;
-        write!(f, "away at some look: {away:?}, longest without a write: {quiet:?}")
+        write!(f, "unavailable at least once: {unavailable:?}, longest write gap: {longest_write_gap:?}")
     }
 }
 

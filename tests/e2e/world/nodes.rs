@@ -1,43 +1,43 @@
-//! Inside the nodes, through `castrum node ssh`.
+//! Runs commands on nodes through `castrum node ssh`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Ran, World};
+use super::{RunOutput, TestCluster};
 
-const COMMAND: Duration = Duration::from_mins(2);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// The units of Castrum on all nodes, by node and unit: which start of each it is.
+/// The systemd invocation ID of each Castrum unit, by node and unit name. The ID changes on every restart.
 pub type Units = BTreeMap<(String, String), String>;
 
-impl World {
+impl TestCluster {
     /// Runs a command on a node.
-    pub fn try_on(&self, node: &str, command: &str) -> Ran {
-        self.start(&["node", "ssh", node, "--", command]).wait(COMMAND)
+    pub fn try_ssh(&self, node: &str, command: &str) -> RunOutput {
+        self.start(&["node", "ssh", node, "--", command]).wait(COMMAND_TIMEOUT)
     }
 
-    /// Runs a command on a node, which must succeed; what it wrote.
-    pub fn on(&self, node: &str, command: &str) -> String {
-        let ran = self.try_on(node, command);
+    /// Runs a command on a node, asserts that it succeeds, and returns its stdout.
+    pub fn ssh(&self, node: &str, command: &str) -> String {
+        let ran = self.try_ssh(node, command);
         assert_eq!(ran.code, 0, "`{command}` on {node}\n{}", ran.tail());
         ran.stdout
     }
 
-    /// Docker on a node.
-    pub fn docker(&self, node: &str, words: &str) -> String {
-        self.as_root(node, &format!("/opt/castrum/active/docker/store/usr/bin/docker {words}"))
+    /// Runs the Docker CLI on a node, and returns its stdout.
+    pub fn docker(&self, node: &str, args: &str) -> String {
+        self.as_root(node, &format!("/opt/castrum/active/docker/store/usr/bin/docker {args}"))
     }
 
-    /// What tests ask again and again goes past SSH where it can: a login costs more than most commands.
+    /// Runs a command as root. Bypasses SSH where possible, because a login takes longer than most commands.
     fn as_root(&self, node: &str, command: &str) -> String {
-        if self.machine(node).is_dir() {
-            self.inside(node, command)
+        if self.machine_dir(node).is_dir() {
+            self.exec(node, command)
         } else {
-            self.on(node, &format!("sudo {command}"))
+            self.ssh(node, &format!("sudo {command}"))
         }
     }
 
-    /// Every start of every unit of ours.
+    /// Returns the invocation ID of every Castrum unit on every node, and asserts that all are active.
     pub fn units(&self) -> Units {
         let mut units = Units::new();
         for node in self.nodes() {

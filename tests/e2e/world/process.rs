@@ -1,4 +1,4 @@
-//! The program as a process: started, waited for with a bound, or killed in the middle of its work.
+//! Helpers to start and kill child processes, and to poll with a timeout.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,57 +7,66 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Between two looks for a moment that passes,
-const LOOK: Duration = Duration::from_millis(20);
-/// and for what stays: a look may cost a tenth of a second of a processor, which the nodes lack then.
-const REST: Duration = Duration::from_millis(400);
+/// Poll interval for short-lived conditions.
+const FAST_POLL: Duration = Duration::from_millis(20);
+/// Poll interval for lasting conditions. A poll can take 100 ms of CPU time away from the nodes.
+const SLOW_POLL: Duration = Duration::from_millis(400);
 
-/// Looks until `look` finds something that stays, at most this long; else it says what it saw.
+/// Polls `probe` until it returns `Ok`. Panics with the last `Err` after `within`.
 #[track_caller]
-pub fn until<T>(within: Duration, what: &str, look: impl FnMut() -> Result<T, String>) -> T {
-    every(REST, within, what, look)
+pub fn poll_until<T>(within: Duration, description: &str, probe: impl FnMut() -> Result<T, String>) -> T {
+    poll_every(SLOW_POLL, within, description, probe)
 }
 
-/// The same for a moment at which something is to be done before it has passed.
+/// Like `poll_until`, but polls often enough to catch a short-lived condition.
 #[track_caller]
-pub fn catch<T>(within: Duration, what: &str, look: impl FnMut() -> Result<T, String>) -> T {
-    every(LOOK, within, what, look)
+pub fn poll_fast_until<T>(
+    within: Duration,
+    description: &str,
+    probe: impl FnMut() -> Result<T, String>,
+) -> T {
+    poll_every(FAST_POLL, within, description, probe)
 }
 
 #[track_caller]
-fn every<T>(pause: Duration, within: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
+fn poll_every<T>(
+    pause: Duration,
+    within: Duration,
+    description: &str,
+    mut probe: impl FnMut() -> Result<T, String>,
+) -> T {
     let deadline = Instant::now() + within;
     loop {
-        match look() {
+        match probe() {
             Ok(found) => return found,
             Err(seen) => {
-                assert!(Instant::now() < deadline, "waited {within:?} for {what}; last seen: {seen}");
+                assert!(Instant::now() < deadline, "waited {within:?} for {description}; last seen: {seen}");
             }
         }
         sleep(pause);
     }
 }
 
-/// For [`until`], where there is no more to say than yes or no.
-pub fn whether(there: bool) -> Result<(), String> {
-    there.then_some(()).ok_or_else(|| "nothing".to_owned())
+/// Converts a condition into the result that `poll_until` expects.
+pub fn ok_if(condition: bool) -> Result<(), String> {
+    condition.then_some(()).ok_or_else(|| "the condition is false".to_owned())
 }
 
-/// A process that has ended.
+/// The result of a finished process.
 #[derive(Debug)]
-pub struct Ran {
-    /// Its exit code.
+pub struct RunOutput {
+    /// The exit code; -1 if a signal killed the process.
     pub code: i32,
-    /// Its standard output.
+    /// The captured standard output.
     pub stdout: String,
-    /// Its standard error.
+    /// The captured standard error.
     pub stderr: String,
-    /// How long it took.
+    /// How long the process ran.
     pub took: Duration,
 }
 
-impl Ran {
-    /// The end of what it said.
+impl RunOutput {
+    /// The exit code and the last 40 lines of stdout and stderr, for failure messages.
     pub fn tail(&self) -> String {
         let from = |text: &str| {
             text.lines().rev().take(40).collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join("\n")
@@ -66,57 +75,61 @@ impl Ran {
     }
 }
 
-/// A process that runs. Dropping it kills it.
-pub struct Running {
+/// A running child process, which is killed on drop.
+pub struct RunningProcess {
     child: Child,
     out: PathBuf,
     err: PathBuf,
     started: Instant,
 }
 
-impl Running {
-    /// Starts `command`; what it says goes to files in `dir`, so that it never waits for a reader.
+impl RunningProcess {
+    /// Starts `command`. Its output goes to files in `dir`, so that it never blocks on a full pipe.
     pub fn start(mut command: Command, dir: &Path) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let (out, err) = (dir.join(format!("run-{number}.out")), dir.join(format!("run-{number}.err")));
         let file = |path: &Path| Stdio::from(File::create(path).expect("a file for output"));
         command.stdin(Stdio::null()).stdout(file(&out)).stderr(file(&err));
-        Self { child: command.spawn().expect("the program starts"), out, err, started: Instant::now() }
+        Self { child: command.spawn().expect("the process starts"), out, err, started: Instant::now() }
     }
 
-    /// Whether it has ended.
+    /// Whether the process has exited.
     pub fn has_ended(&mut self) -> bool {
-        self.child.try_wait().expect("a child of ours").is_some()
+        self.child.try_wait().expect("the child process can be waited for").is_some()
     }
 
-    /// Waits for its end, at most this long.
+    /// Waits for the process to exit. Panics after `within`.
     #[track_caller]
-    pub fn wait(mut self, within: Duration) -> Ran {
+    pub fn wait(mut self, within: Duration) -> RunOutput {
         let deadline = Instant::now() + within;
         let status = loop {
-            if let Some(status) = self.child.try_wait().expect("a child of ours") {
+            if let Some(status) = self.child.try_wait().expect("the child process can be waited for") {
                 break status;
             }
-            assert!(Instant::now() < deadline, "no end within {within:?}\n{}", self.said(-1).tail());
-            sleep(LOOK);
+            assert!(
+                Instant::now() < deadline,
+                "the process did not exit within {within:?}\n{}",
+                self.output(-1).tail()
+            );
+            sleep(FAST_POLL);
         };
-        self.said(status.code().unwrap_or(-1))
+        self.output(status.code().unwrap_or(-1))
     }
 
-    /// Kills it, as `kill -9` does.
+    /// Kills the process with SIGKILL.
     pub fn kill(mut self) {
-        self.child.kill().expect("a child of ours");
-        self.child.wait().expect("a child of ours");
+        self.child.kill().expect("the child process can be waited for");
+        self.child.wait().expect("the child process can be waited for");
     }
 
-    pub(super) fn said(&self, code: i32) -> Ran {
+    pub(super) fn output(&self, code: i32) -> RunOutput {
         let read = |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        Ran { code, stdout: read(&self.out), stderr: read(&self.err), took: self.started.elapsed() }
+        RunOutput { code, stdout: read(&self.out), stderr: read(&self.err), took: self.started.elapsed() }
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -1,4 +1,4 @@
-//! The place below a cluster: where its machines are, their power, and the keyring that opens them.
+//! Direct access to the cluster's local provider, keyring and master API, bypassing the CLI.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -7,35 +7,35 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_engine::client::{ClientTls, Direct, MasterClient};
+use castrum_engine::client::{ClientTls, DirectDialer, MasterClient};
 use castrum_engine::keyring::trust::Trust;
 use castrum_engine::keyring::{KeyringFile, Unlock};
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::status::{NodeStatus, Phase};
-use castrum_model::wire::{HeardStatus, WatchAnswer};
+use castrum_model::wire::{ReceivedStatus, WatchResponse};
 use castrum_provider::{PowerState, Provider};
-use castrum_provider_local::{Local, LocalOptions};
+use castrum_provider_local::{LocalOptions, LocalProvider};
 
-use super::{World, program, until};
+use super::{TestCluster, castrum_binary, poll_until};
 
-/// A runtime for one question.
+/// Runs a future to completion on a temporary runtime.
 pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(work)
 }
 
-impl World {
-    fn local(&self) -> Local {
-        let options = LocalOptions { launcher: program(), ..LocalOptions::default() };
-        Local::new(self.id(), site(), options)
+impl TestCluster {
+    fn local(&self) -> LocalProvider {
+        let options = LocalOptions { launcher: castrum_binary(), ..LocalOptions::default() };
+        LocalProvider::new(self.id(), site(), options)
     }
 
-    /// The address and power of each machine that exists.
+    /// The address and power state of each existing machine.
     pub fn machines(&self) -> BTreeMap<String, (IpAddr, PowerState)> {
         let observation = block_on(self.local().observe());
-        assert!(observation.blind.is_empty(), "{:?}", observation.blind);
-        let machines = observation.seen.into_values().filter_map(|seen| {
+        assert!(observation.unobserved.is_empty(), "{:?}", observation.unobserved);
+        let machines = observation.resources.into_values().filter_map(|seen| {
             let machine = seen.machine?;
             Some((seen.path.name, (machine.address?, machine.power)))
         });
@@ -47,25 +47,25 @@ impl World {
         self.machines()[node].0
     }
 
-    /// Switches, pauses or thaws machines, all at once.
-    pub fn set_power(&self, nodes: &[&str], wanted: PowerState) {
+    /// Sets the power state of several machines concurrently.
+    pub fn set_power(&self, nodes: &[&str], state: PowerState) {
         let local = self.local();
         let paths = nodes.iter().map(|name| ResourcePath {
             site: site(),
             kind: ResourceKind::Machine,
             name: (*name).to_owned(),
         });
-        let power = local.power().expect("machines here have a switch");
+        let power = local.power().expect("the local provider supports power control");
         block_on(async {
-            let set = paths.map(|path| async move { power.set(&path, wanted).await });
+            let set = paths.map(|path| async move { power.set(&path, state).await });
             for done in futures_util::future::join_all(set).await {
-                done.expect("the switch works");
+                done.expect("the power state is set");
             }
         });
     }
 
-    /// Removes machines, with all that is on them, behind the installer's back.
-    pub fn lose(&self, nodes: &[&str]) {
+    /// Deletes machines and their data without Castrum's knowledge.
+    pub fn delete_machines(&self, nodes: &[&str]) {
         let local = self.local();
         block_on(async {
             for name in nodes {
@@ -76,12 +76,12 @@ impl World {
         });
     }
 
-    /// The sealed keyring.
+    /// The encrypted keyring file.
     pub fn keyring(&self) -> KeyringFile {
         self.keyring_in(self.dir())
     }
 
-    /// The sealed keyring of a copy of the project folder.
+    /// The encrypted keyring file in a copy of the project directory.
     pub fn keyring_in(&self, dir: &Path) -> KeyringFile {
         let config = self.dir().join("config");
         let env = move |name: &str| (name == "XDG_CONFIG_HOME").then(|| OsString::from(&config));
@@ -89,24 +89,24 @@ impl World {
         KeyringFile::new(dir.join(".castrum/keyring"), self.id(), unlock)
     }
 
-    /// The keyring in use.
+    /// Opens the cluster's keyring.
     pub fn trust(&self) -> Trust {
         Trust::open(self.keyring(), Vec::new()).expect("the keyring opens")
     }
 
-    /// The API of a master, as the installer calls it.
+    /// A client for a master's API, with the CLI's credentials.
     pub fn master(&self, node: &str) -> MasterClient {
         let trust = self.trust();
         let identity = trust.identity().expect("a certificate");
         let tls =
             ClientTls::from_pem(&identity.certificate.pem, &identity.private_key_pem(), &trust.ca_pem());
-        let way = Direct(SocketAddr::new(self.address(node), AGENT_PORT));
-        MasterClient::new(node.parse().expect("a name"), Arc::new(way), tls.expect("an identity"))
-            .connect_within(Duration::from_secs(3))
+        let dialer = DirectDialer(SocketAddr::new(self.address(node), AGENT_PORT));
+        MasterClient::new(node.parse().expect("a name"), Arc::new(dialer), tls.expect("an identity"))
+            .with_connect_timeout(Duration::from_secs(3))
     }
 
-    /// Everything that the masters know, those of them that answer.
-    pub fn watch(&self) -> Vec<WatchAnswer> {
+    /// The watch responses of all reachable masters.
+    pub fn watch(&self) -> Vec<WatchResponse> {
         let masters: Vec<_> = self
             .nodes()
             .iter()
@@ -119,38 +119,41 @@ impl World {
         answers.into_iter().filter_map(Result::ok).collect()
     }
 
-    /// The last word of each node that is heard by any master.
-    pub fn statuses(&self) -> BTreeMap<String, HeardStatus> {
-        let mut newest: BTreeMap<String, HeardStatus> = BTreeMap::new();
-        for heard in self.watch().into_iter().flat_map(|answer| answer.statuses) {
-            let node = heard.status.node.to_string();
-            if newest.get(&node).is_none_or(|known| known.age_ms > heard.age_ms) {
-                newest.insert(node, heard);
+    /// The newest status of each node, across all masters.
+    pub fn statuses(&self) -> BTreeMap<String, ReceivedStatus> {
+        let mut newest: BTreeMap<String, ReceivedStatus> = BTreeMap::new();
+        for heartbeat in self.watch().into_iter().flat_map(|answer| answer.statuses) {
+            let node = heartbeat.status.node.to_string();
+            if newest.get(&node).is_none_or(|known| known.age_ms > heartbeat.age_ms) {
+                newest.insert(node, heartbeat);
             }
         }
         newest
     }
 
-    /// Waits until the masters hear every node of `nodes`, each new enough and healthy in all its components.
+    /// Waits until every node in `nodes` has a recent status that satisfies `fresh` and shows all components
+    /// healthy.
     #[track_caller]
     pub fn await_healthy(&self, within: Duration, nodes: &[&str], fresh: impl Fn(&NodeStatus) -> bool) {
-        until(within, "healthy nodes", || {
+        poll_until(within, "healthy nodes", || {
             let statuses = self.statuses();
-            let unwell = nodes.iter().filter_map(|name| match statuses.get(*name) {
-                None => Some(format!("{name} is not heard")),
-                Some(heard) if heard.age_ms > 10_000 => {
-                    Some(format!("{name} is silent for {} ms", heard.age_ms))
+            let problems = nodes.iter().filter_map(|name| match statuses.get(*name) {
+                None => Some(format!("{name} has sent no heartbeat")),
+                Some(heartbeat) if heartbeat.age_ms > 10_000 => {
+                    Some(format!("the last heartbeat of {name} was {} ms ago", heartbeat.age_ms))
                 }
-                Some(heard) if !fresh(&heard.status) => Some(format!("nothing new of {name}")),
-                Some(heard) => unwell(&heard.status),
+                Some(heartbeat) if !fresh(&heartbeat.status) => {
+                    Some(format!("the status of {name} is outdated"))
+                }
+                Some(heartbeat) => health_problem(&heartbeat.status),
             });
-            let unwell: Vec<_> = unwell.collect();
-            unwell.is_empty().then_some(()).ok_or_else(|| unwell.join("; "))
+            let problems: Vec<_> = problems.collect();
+            problems.is_empty().then_some(()).ok_or_else(|| problems.join("; "))
         });
     }
 }
 
-fn unwell(status: &NodeStatus) -> Option<String> {
+fn health_problem(status: &NodeStatus) -> Option<String> {
     let node = &status.node;
     if let Some(problem) = &status.problem {
         return Some(format!("{node}: {problem}"));

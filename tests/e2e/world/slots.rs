@@ -1,50 +1,52 @@
-//! Turns: how many worlds the machine bears at once, and who of them is alive.
+//! Limits how many test clusters exist at once, and cleans up after killed tests.
 //!
-//! A world mostly waits, for nodes that boot and checks that settle: with a second one beside it the machine is put to use.
+//! A test mostly waits for nodes to boot and checks to pass, so a second cluster makes better use of the
+//! machine.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{PROJECTS, sweep, until};
+use super::{PROJECTS, clean_up, poll_until};
 
-/// So many worlds exist at a time.
-const WORLDS: usize = 2;
-/// Beside a project folder: locked as long as its test lives, and until the folder is gone.
+/// Maximum number of concurrent test clusters.
+const MAX_CLUSTERS: usize = 2;
+/// Extension of the file next to a project directory that its test keeps locked until the directory is
+/// removed.
 const ALIVE: &str = "alive";
-/// All tests before this one have come to their end.
-const PATIENCE: Duration = Duration::from_hours(1);
+/// Timeout for getting a slot, long enough for all earlier tests to finish.
+const SLOT_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Holds a place on the machine, and says of a project folder that its test lives.
-pub struct Turn {
-    _place: File,
+/// Holds one of the cluster slots, and marks a project directory as in use.
+pub struct ClusterSlot {
+    _slot_lock: File,
     _alive: File,
     path: PathBuf,
 }
 
-impl Drop for Turn {
+impl Drop for ClusterSlot {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
-impl Turn {
-    /// Waits for a place, removes what killed runs have left, and makes the project folder.
-    pub(super) fn take(dir: &Path) -> Self {
-        fs::create_dir_all(PROJECTS).expect("a folder for projects");
-        let place = until(PATIENCE, "a place on this machine", || {
-            let free = (0..WORLDS).find_map(|number| try_lock(&format!("{PROJECTS}/turn-{number}")));
-            free.ok_or_else(|| format!("{WORLDS} other worlds are there"))
+impl ClusterSlot {
+    /// Waits for a free slot, cleans up after killed runs, and creates the project directory.
+    pub(super) fn acquire(dir: &Path) -> Self {
+        fs::create_dir_all(PROJECTS).expect("the projects directory");
+        let slot_lock = poll_until(SLOT_TIMEOUT, "a free cluster slot", || {
+            let free = (0..MAX_CLUSTERS).find_map(|number| try_lock(&format!("{PROJECTS}/turn-{number}")));
+            free.ok_or_else(|| format!("{MAX_CLUSTERS} other test clusters exist"))
         });
-        // Nobody is taken for dead between the making of a folder and its lock.
-        let gate = File::create(format!("{PROJECTS}/gate")).expect("a lock");
-        gate.lock().expect("the lock");
-        sweep_the_dead();
-        fs::create_dir_all(dir).expect("a project folder");
+        // Keeps other tests from cleaning up this directory between its creation and its locking.
+        let setup_lock = File::create(format!("{PROJECTS}/gate")).expect("a lock");
+        setup_lock.lock().expect("the lock");
+        clean_up_killed_runs();
+        fs::create_dir_all(dir).expect("a project directory");
         let path = dir.with_extension(ALIVE);
         let alive = File::create(&path).expect("a lock");
-        alive.lock().expect("nobody else has it");
-        Self { _place: place, _alive: alive, path }
+        alive.lock().expect("no other test holds the lock");
+        Self { _slot_lock: slot_lock, _alive: alive, path }
     }
 }
 
@@ -53,14 +55,14 @@ fn try_lock(path: &str) -> Option<File> {
     file.try_lock().is_ok().then_some(file)
 }
 
-fn sweep_the_dead() {
-    for entry in fs::read_dir(PROJECTS).expect("the folder of projects").flatten() {
+fn clean_up_killed_runs() {
+    for entry in fs::read_dir(PROJECTS).expect("the projects directory").flatten() {
         let alive = entry.path().with_extension(ALIVE);
         let lives = File::open(&alive).is_ok_and(|file| file.try_lock().is_err());
-        // In this order: whoever lives no more has removed its folder before.
+        // Checks the lock first: a test that exits normally removes its directory before it unlocks.
         if !lives && entry.path().is_dir() {
-            let left = sweep(&entry.path());
-            assert!(left.is_empty(), "a killed run left what cannot be removed: {left:#?}");
+            let left = clean_up(&entry.path());
+            assert!(left.is_empty(), "failed to remove the leftovers of a killed run: {left:#?}");
             let _ = fs::remove_file(alive);
         }
     }

@@ -1,25 +1,26 @@
-//! The swarm's list of nodes, on which there may be more than its members.
+//! Helpers for the swarm's node list, which can contain stray entries besides real members.
 //!
-//! An engine asks anew for its first certificate after 5 s, and each time is an entry with neither name nor vote (swarmkit,
-//! `ca.RequestAndSaveNewCertificates`). A busy machine has such strays by chance; tests make one, to have it for sure.
+//! A Docker engine repeats its first certificate request after 5 s, and each request creates an entry without
+//! a name or vote (swarmkit, `ca.RequestAndSaveNewCertificates`). Busy machines produce such entries by
+//! chance, so tests create one deliberately.
 
 use std::fs;
 use std::process::Command;
 
-use super::World;
+use super::TestCluster;
 
-impl World {
-    /// A line in this format for everybody who has a name or a vote, sorted.
+impl TestCluster {
+    /// Returns one sorted line in `format` for each swarm node that has a hostname or a manager status.
     pub fn swarm_members(&self, master: &str, format: &str) -> Vec<String> {
         let format = ["{{if or .Hostname .ManagerStatus}}", format, "{{end}}"].concat();
-        let told = self.docker(master, &format!("node ls --format '{format}'"));
-        let mut lines: Vec<_> = told.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
+        let output = self.docker(master, &format!("node ls --format '{format}'"));
+        let mut lines: Vec<_> = output.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
         lines.sort();
         lines
     }
 
-    /// Asks for the certificate of a manager, as an engine does, and never comes.
-    pub fn leave_a_stray_manager(&self) {
+    /// Creates a stray entry by requesting a manager certificate, as a Docker engine does, without joining.
+    pub fn create_stray_manager_entry(&self) {
         let listed = || self.docker("masters-1", "node ls --quiet --filter role=manager").lines().count();
         let before = listed();
         let token = self.docker("masters-1", "swarm join-token --quiet manager");
@@ -38,7 +39,8 @@ impl World {
     }
 }
 
-/// `IssueNodeCertificateRequest` of swarmkit's `api/ca.proto`, in a frame of gRPC. The entry is made before the CSR is read.
+/// Encodes an `IssueNodeCertificateRequest` (swarmkit's `api/ca.proto`) in a gRPC frame. Swarmkit creates the
+/// entry before it parses the CSR.
 fn request(token: &str) -> Vec<u8> {
     let length = |bytes: &[u8]| u8::try_from(bytes.len()).expect("it is short");
     let field = |number: u8, bytes: &[u8]| [&[number << 3 | 2, length(bytes)], bytes].concat();

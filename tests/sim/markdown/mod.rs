@@ -1,46 +1,52 @@
-//! What can be found in a document: command lines, tables, paths and tests that are named.
+//! Finds the repository's Markdown files and extracts commands, links and test names from them.
 
-use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The top of what documents name by path.
-const ROOMS: [&str; 5] = ["blueprints/", "providers/", "node-agent/", "installer/", "tests/"];
-const ROOT_FILES: [&str; 9] = [
-    "ARCHITECTURE.md",
-    "CHANGELOG.md",
-    "Cargo.lock",
-    "Cargo.toml",
-    "LICENSE",
-    "Makefile",
-    "clippy.toml",
-    "deny.toml",
-    "packages.txt",
-];
-
-/// The folder of the project.
+/// The root directory of the repository.
 pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .expect("the tests are in a folder of the project")
-        .to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace").to_owned()
 }
 
-/// The lines of fenced blocks that call `castrum`, without what a shell or a reader adds.
+/// Reads a file. A relative path starts at the repository root.
+pub fn read(path: impl AsRef<Path>) -> String {
+    let path = root().join(path);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// The sorted paths of the files with `extension` in a directory, down to `depth` levels of subdirectories.
+pub fn files(dir: &Path, extension: &str, depth: usize) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).expect("the directory is readable") {
+        let path = entry.expect("the entry is readable").path();
+        if path.is_dir() && depth > 0 {
+            found.extend(files(&path, extension, depth - 1));
+        } else if path.extension().is_some_and(|actual| actual == extension) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// The `castrum` command lines in code blocks. Blocks marked as `text` hold output or diagrams.
 pub fn commands(text: &str) -> Vec<String> {
-    let blocks = text.split("```").skip(1).step_by(2);
-    let lines = blocks.flat_map(str::lines).map(|line| line.trim_start_matches("$ "));
-    let bare = |line: &str| line.split([';', '|', '>', '#']).next().unwrap_or_default().trim().to_owned();
-    lines.filter(|line| line.starts_with("castrum ")).map(bare).collect()
+    let text = text.replace("\\\n", " ");
+    let blocks = text.split("```").skip(1).step_by(2).filter(|block| !block.starts_with("text"));
+    let lines = blocks.flat_map(str::lines).map(|line| line.trim().trim_start_matches("$ "));
+    let lines = lines.map(|line| line.trim_start_matches("sudo "));
+    lines.filter(|line| line.starts_with("castrum ")).map(str::to_owned).collect()
 }
 
-/// The words of a command line; single and double quotes hold words together.
+/// Splits a command line into words, up to the first shell operator or comment.
 pub fn shell_words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
-    for c in line.chars() {
+    for c in line.replace(" 2>", " >").chars() {
         match (c, quote) {
             (c, Some(open)) if c == open => quote = None,
             ('\'' | '"', None) => quote = Some(c),
-            (' ', None) => words.push(std::mem::take(&mut word)),
+            (' ' | '\n', None) => words.push(std::mem::take(&mut word)),
+            (';' | '|' | '&' | '<' | '>' | '#', None) => break,
             _ => word.push(c),
         }
     }
@@ -49,71 +55,46 @@ pub fn shell_words(line: &str) -> Vec<String> {
     words
 }
 
-/// The rows of a table, without head and rule.
-pub fn rows(section: &str) -> Vec<&str> {
-    let lines: Vec<&str> = section.lines().filter(|line| line.starts_with('|')).collect();
-    let rule = |line: &str| line.chars().all(|c| matches!(c, '|' | '-' | ':' | ' '));
-    let body = lines
-        .iter()
-        .enumerate()
-        .filter(|(at, line)| !rule(line) && !lines.get(at + 1).is_some_and(|next| rule(next)));
-    body.map(|(_, line)| *line).collect()
-}
-
-/// The numbers that rows of a table begin with.
-pub fn table_numbers(section: &str) -> BTreeSet<u16> {
-    rows(section)
-        .iter()
-        .filter_map(|row| row.trim_start_matches('|').split('|').next()?.trim().parse().ok())
-        .collect()
-}
-
-/// What stands between single backticks outside of fenced blocks.
-pub fn backticked(text: &str) -> impl Iterator<Item = &str> {
-    let prose = text.split("```").step_by(2);
-    prose.flat_map(|part| part.split('`').skip(1).step_by(2))
-}
-
-/// Whether a word names a file or folder of the project.
-pub fn is_path(word: &str) -> bool {
-    let plain = !word.contains([' ', '*', '<', '{', '$']);
-    plain && (ROOMS.iter().any(|room| word.starts_with(room)) || ROOT_FILES.contains(&word))
-}
-
-/// The targets of links inside the project.
-pub fn links(text: &str) -> Vec<String> {
-    let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-    let inside = targets.filter(|target| !target.contains("://") && !target.starts_with('#'));
-    inside.map(|target| target.split('#').next().unwrap_or(target).to_owned()).collect()
-}
-
-/// Tests that are named as `path/to/file.rs::test`.
-pub fn named_tests(text: &str) -> Vec<(String, String)> {
-    let named = backticked(text).filter_map(|word| word.split_once(".rs::"));
-    named.map(|(file, test)| (format!("{file}.rs"), test.to_owned())).collect()
-}
-
-/// The tests of a file: functions with a test's attribute, and those in a table of a binary with its own `main`.
-pub fn tests_in(text: &str) -> BTreeSet<String> {
-    let (mut found, mut next) = (BTreeSet::new(), false);
-    for line in text.lines().map(str::trim) {
-        if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
-            next = true;
-        } else if next && let Some(name) = line.split("fn ").nth(1).and_then(|rest| rest.split('(').next()) {
-            found.insert(name.to_owned());
-            next = false;
-        } else if let Some((name, function)) =
-            line.strip_prefix("(\"").and_then(|rest| rest.split_once("\", "))
-            && function.trim_end_matches([')', ',']) == name
+/// The table rows and list items of the section that starts with `heading`, without table headers.
+pub fn entries(text: &str, heading: &str) -> Vec<String> {
+    let (_, section) = text.split_once(heading).unwrap_or_else(|| panic!("no heading `{heading}`"));
+    let mut entries: Vec<String> = Vec::new();
+    for line in section.lines().take_while(|line| !line.starts_with("## ")) {
+        let is_numbered = line.split_once(". ").is_some_and(|(number, _)| number.parse::<u8>().is_ok());
+        if line.starts_with('|') && line.chars().all(|c| "|-: ".contains(c)) {
+            entries.pop();
+        } else if line.starts_with('|') || line.starts_with("- ") || is_numbered {
+            entries.push(line.to_owned());
+        } else if line.starts_with(' ')
+            && let Some(entry) = entries.last_mut()
         {
-            found.insert(name.to_owned());
+            entry.push_str(line);
         }
     }
-    found
+    entries
 }
 
-/// The words that are there more than once.
-pub fn doubled(words: &[String]) -> Vec<String> {
-    let mut seen = BTreeSet::new();
-    words.iter().filter(|word| !seen.insert((*word).clone())).cloned().collect()
+/// The inline code spans.
+pub fn code_spans(text: &str) -> impl Iterator<Item = &str> {
+    text.split("```").step_by(2).flat_map(|prose| prose.split('`').skip(1).step_by(2))
+}
+
+/// The targets of relative links, without fragments.
+pub fn links(text: &str) -> Vec<&str> {
+    let targets = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
+    targets.filter(|target| !target.is_empty() && !target.contains("://")).collect()
+}
+
+/// The file and function of each test that is named as `path/file.rs::test`.
+pub fn named_tests(text: &str) -> Vec<(&str, &str)> {
+    code_spans(text).filter(|span| span.contains(".rs::")).filter_map(|span| span.split_once("::")).collect()
+}
+
+/// Whether `source` defines the test: with a test attribute, or in the table of a custom test harness.
+pub fn defines_test(source: &str, name: &str) -> bool {
+    let has_attribute = source.split_once(&format!("fn {name}(")).is_some_and(|(before, _)| {
+        let mut attributes = before.lines().rev().map(str::trim).take_while(|line| *line != "}");
+        attributes.any(|line| line.starts_with("#[test]") || line.starts_with("#[tokio::test"))
+    });
+    has_attribute || source.split_whitespace().collect::<String>().contains(&format!("(\"{name}\",{name}"))
 }

@@ -1,27 +1,19 @@
-//! `cargo run -p castrum-tests --bin simulate -- --seed N | --seeds A..B [--bug NAME]`: plays lives and says what it finds.
+//! `cargo run -p castrum-tests --bin simulate -- --seed N | --seeds A..B [--fail-fast]`: runs random scenarios
+//! and prints invariant violations.
 
 use std::process::ExitCode;
 
-use castrum_model::planted::{Bug, with};
-use castrum_tests::simulation::{Script, Tally, live};
+use castrum_tests::simulation::{Counters, Scenario, run_scenario};
 
-/// Single steps, which are told of a single life.
+/// The prefix of detailed log lines, which are printed only for a single seed.
 const INDENTED: &str = "    ";
-const USAGE: &str = "usage: simulate --seed N | --seeds A..B [--bug NAME]";
+const USAGE: &str = "usage: simulate --seed N | --seeds A..B [--fail-fast]";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    let (words, bug) = match words.as_slice() {
-        [words @ .., "--bug", name] => {
-            (words, Some(Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == *name)))
-        }
-        words => (words, None),
-    };
-    if bug == Some(None) {
-        eprintln!("there is no such bug; there are {:?}", Bug::ALL);
-        return ExitCode::from(64);
-    }
+    let fail_fast = words.last() == Some(&"--fail-fast");
+    let words = &words[..words.len() - usize::from(fail_fast)];
     let seeds = match words {
         ["--seed", seed] => seed.parse().ok().map(|seed: u64| seed..seed + 1),
         ["--seeds", range] => {
@@ -33,27 +25,30 @@ fn main() -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(64);
     };
-    let alone = seeds.end - seeds.start == 1;
-    let (mut tally, mut found) = (Tally::default(), 0);
+    let single_seed = seeds.end - seeds.start == 1;
+    let (mut counters, mut violation_count) = (Counters::default(), 0);
     for seed in seeds {
-        let script = Script::draw(seed);
-        let life = bug.flatten().map_or_else(|| live(&script), |bug| with(bug, || live(&script)));
-        tally.add(&life.tally);
-        if alone {
-            for happening in &life.happenings {
-                println!("{} {} {:?}", happening.at.0, happening.node, happening.what);
+        let scenario = Scenario::generate(seed);
+        let report = run_scenario(&scenario);
+        counters.add(&report.tally);
+        if single_seed {
+            for event in &report.happenings {
+                println!("{} {} {:?}", event.at.0, event.node, event.kind);
             }
         }
-        if alone || !life.findings.is_empty() {
-            let lines = life.diary.iter().filter(|line| alone || !line.starts_with(INDENTED));
+        if single_seed || !report.findings.is_empty() {
+            let lines = report.log.iter().filter(|line| single_seed || !line.starts_with(INDENTED));
             lines.for_each(|line| println!("{line}"));
         }
-        for finding in &life.findings {
-            found += 1;
+        for finding in &report.findings {
+            violation_count += 1;
             println!("seed {seed}: {finding}");
         }
+        if fail_fast && violation_count > 0 {
+            break;
+        }
     }
-    print!("{tally}");
-    println!("{found} findings");
-    if found == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    print!("{counters}");
+    println!("{violation_count} violations");
+    if violation_count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,4 +1,4 @@
-//! The peer: started and ended by the test that needs it, and told over HTTP how to behave.
+//! Starts the AWS emulator for a test and controls its proxy over HTTP.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,104 +13,109 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The region in which everything happens.
+/// The region of all tests.
 pub const REGION: &str = "eu-central-1";
-/// No call to the gate takes longer.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// The timeout of a request to the proxy.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A peer with an account of its own. It ends with this value, and with the thread that started it.
-pub struct Peer {
+/// An AWS emulator with its own account. The process exits when this value is dropped or the thread that
+/// started it ends.
+pub struct Emulator {
     child: Child,
     port: u16,
 }
 
-/// One call that came to the peer.
+/// An API call that the emulator received.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ApiCall {
-    /// Its number, from 1.
+    /// The sequence number, starting at 1.
     pub nth: usize,
-    /// What was asked.
+    /// The API action.
     pub action: String,
-    /// The access key of whoever asked.
+    /// The caller's access key.
     pub who: String,
-    /// Which attempt of the same call it was, by its sender's words.
+    /// The attempt number, as reported by the caller.
     pub attempt: u32,
     /// Its client token.
     pub token: Option<String>,
-    /// The status of the answer, or `refused`, `lost`, `dropped`.
+    /// The HTTP status of the response, or `refused`, `lost` or `dropped`.
     pub outcome: Option<Value>,
 }
 
 impl ApiCall {
-    /// Whether it only looked.
-    pub fn looks(&self) -> bool {
+    /// Whether the call is read-only.
+    pub fn is_read_only(&self) -> bool {
         self.action.starts_with("Describe") || self.action.starts_with("Get")
     }
 }
 
-/// A moment of a call at which the peer let time stand still.
+/// The call at which the proxy is paused.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Stood {
+pub struct PausedCall {
     /// The call's number.
     pub nth: usize,
-    /// What was asked.
+    /// The API action.
     pub action: String,
     /// `before`, `effect` or `answer`.
     pub moment: String,
 }
 
-/// A point at which the peer lets time stand still.
+/// A point at which the proxy pauses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stop {
+pub struct Breakpoint {
     /// The call, counted from now on.
     pub nth: usize,
     /// `before`, `effect` or `answer`.
     pub moment: &'static str,
 }
 
-/// Where the tests of the peer are.
-fn folder() -> PathBuf {
+/// The directory of the proxy's scripts and tests.
+fn scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("aws")
 }
 
-/// Cargo's folder for what it makes, from where this test runs in.
+/// Cargo's target directory, derived from the path of the test binary.
 pub(super) fn target() -> PathBuf {
-    let program = std::env::current_exe().expect("this program");
-    program.ancestors().nth(3).expect("a folder of Cargo's").to_owned()
+    let binary = std::env::current_exe().expect("the path of the test binary");
+    binary.ancestors().nth(3).expect("the test binary is inside Cargo's target directory").to_owned()
 }
 
-/// The interpreter with everything that the peer needs; it is installed when it is not there yet.
+/// The Python interpreter of the emulator's virtual environment, which is installed on first use.
 fn python() -> PathBuf {
-    let made = Command::new(folder().join("peer.sh")).arg(target().join("moto-venv")).output();
-    let made = made.expect("tests/aws/peer.sh");
-    assert!(made.status.success(), "the peer is not installed: {}", String::from_utf8_lossy(&made.stderr));
-    PathBuf::from(String::from_utf8(made.stdout).expect("a path").trim())
+    let output = Command::new(scripts_dir().join("peer.sh")).arg(target().join("moto-venv")).output();
+    let output = output.expect("tests/aws/peer.sh");
+    assert!(
+        output.status.success(),
+        "failed to install the emulator: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    PathBuf::from(String::from_utf8(output.stdout).expect("a path").trim())
 }
 
-/// Runs a program of `tests/aws` with the peer's interpreter.
+/// Builds a command that runs a script from `tests/aws` with the emulator's interpreter.
 pub(super) fn script(name: &str) -> Command {
     let mut command = Command::new(python());
-    command.arg("-B").arg(folder().join(name));
+    command.arg("-B").arg(scripts_dir().join(name));
     command
 }
 
-impl Peer {
-    /// Starts a peer, and waits until it listens. Called by the very thread that outlives it.
+impl Emulator {
+    /// Starts an emulator and waits until it listens. The calling thread must outlive the emulator.
     pub fn start() -> Self {
-        let mut child = script("gate.py").stdout(Stdio::piped()).spawn().expect("the peer starts");
+        let mut child = script("proxy.py").stdout(Stdio::piped()).spawn().expect("the emulator starts");
         let mut line = String::new();
         let stdout = child.stdout.take().expect("a pipe");
-        BufReader::new(stdout).read_line(&mut line).expect("the peer says its port");
+        BufReader::new(stdout).read_line(&mut line).expect("the emulator prints its port");
         Self { port: line.trim().parse().expect("a port"), child }
     }
 
-    /// The gate's own tests; what they say.
-    pub fn test_gate() -> (bool, String) {
-        let tested = script("test_gate.py").output().expect("the tests of the gate start");
+    /// Runs the proxy's own tests. Returns whether they passed, and their output.
+    pub fn test_proxy() -> (bool, String) {
+        let tested = script("test_proxy.py").output().expect("the proxy's tests start");
         (tested.status.success(), String::from_utf8_lossy(&tested.stderr).into_owned())
     }
 
-    /// Where it is.
+    /// The endpoint URL.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
@@ -123,124 +128,128 @@ impl Peer {
                 "{method} {path} HTTP/1.1\r\nHost: peer\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
             );
             stream.write_all(request.as_bytes()).await?;
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).await?;
-            std::io::Result::Ok(String::from_utf8_lossy(&answer).into_owned())
+            let mut response = Vec::new();
+            stream.read_to_end(&mut response).await?;
+            std::io::Result::Ok(String::from_utf8_lossy(&response).into_owned())
         };
-        let answer = timeout(PATIENCE, exchange).await.expect("the peer answers").expect("the peer is there");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("an answer of HTTP");
+        let response = timeout(REQUEST_TIMEOUT, exchange)
+            .await
+            .expect("the emulator responds in time")
+            .expect("the emulator is reachable");
+        let (head, body) = response.split_once("\r\n\r\n").expect("an HTTP response");
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
         (status, body.to_owned())
     }
 
-    async fn control(&self, method: &str, what: &str, told: &Value) -> Value {
-        let body = if told.is_null() { String::new() } else { told.to_string() };
-        let (status, text) = self.send(method, &format!("/_gate/{what}"), "", &body).await;
+    async fn control(&self, method: &str, endpoint: &str, payload: &Value) -> Value {
+        let body = if payload.is_null() { String::new() } else { payload.to_string() };
+        let (status, text) = self.send(method, &format!("/_gate/{endpoint}"), "", &body).await;
         assert_eq!(status, 200, "{text}");
-        serde_json::from_str(&text).expect("JSON from the gate")
+        serde_json::from_str(&text).expect("JSON from the proxy")
     }
 
-    /// The calls since they were forgotten last.
+    /// The calls since the call log was last cleared.
     pub async fn calls(&self) -> Vec<ApiCall> {
         serde_json::from_value(self.control("GET", "calls", &Value::Null).await).expect("calls")
     }
 
-    /// Forgets the calls so far.
-    pub async fn forget_calls(&self) {
+    /// Clears the call log.
+    pub async fn clear_calls(&self) {
         self.control("DELETE", "calls", &Value::Null).await;
     }
 
-    /// More that goes wrong: a list of faults, as `tests/aws/gatehouse/faults.py` describes them.
+    /// Adds faults, in the format of `tests/aws/proxylib/faults.py`.
     pub async fn faults(&self, faults: Value) {
         self.control("POST", "faults", &faults).await;
     }
 
-    /// Limits, delays and seeds, as `tests/aws/gate.py` describes them.
+    /// Limits, delays and seeds, as `tests/aws/proxy.py` describes them.
     pub async fn settings(&self, settings: Value) {
         self.control("POST", "settings", &settings).await;
     }
 
-    /// Nothing goes wrong any more.
-    pub async fn calm(&self) {
+    /// Removes all faults, rate limits and stale reads.
+    pub async fn clear_faults(&self) {
         self.control("DELETE", "faults", &Value::Null).await;
         self.settings(json!({ "buckets": false, "forbidden": [], "stale_ms": 0 })).await;
     }
 
-    /// An account in which nothing was ever made.
+    /// Resets the account to empty.
     pub async fn reset(&self) {
         self.control("POST", "reset", &Value::Null).await;
     }
 
-    /// So much time passes that the service does not know client tokens any more.
-    pub async fn forget_tokens(&self) {
+    /// Expires all client tokens.
+    pub async fn expire_tokens(&self) {
         self.control("DELETE", "tokens", &Value::Null).await;
     }
 
-    /// Lets time stand still at one call.
-    pub async fn stop_at(&self, stop: &Stop) {
+    /// Pauses the proxy at one call.
+    pub async fn pause_at(&self, stop: &Breakpoint) {
         self.control("POST", "hold", &json!({ "nth": stop.nth, "moment": stop.moment })).await;
     }
 
-    /// The action at which time stands still; `None` if it does not within so many seconds.
-    pub async fn stopped(&self, seconds: u64) -> Option<String> {
-        let held = self.control("GET", &format!("held?{seconds}"), &Value::Null).await;
-        held["action"].as_str().map(str::to_owned)
+    /// Waits up to `seconds` for the proxy to pause, and returns the paused action.
+    pub async fn paused_action(&self, seconds: u64) -> Option<String> {
+        let paused = self.control("GET", &format!("held?{seconds}"), &Value::Null).await;
+        paused["action"].as_str().map(str::to_owned)
     }
 
-    /// Time goes on; the call that was held has no answer.
-    pub async fn go_on(&self) {
+    /// Resumes the proxy. The paused call gets no response.
+    pub async fn resume(&self) {
         self.control("POST", "release", &Value::Null).await;
     }
 
-    /// Lets time stand still at every moment of every call from now on, until [`Self::go_on`].
-    pub async fn watch(&self) {
+    /// Pauses at every point of every call until [`Self::resume`].
+    pub async fn single_step(&self) {
         self.control("POST", "watch", &Value::Null).await;
     }
 
-    /// The moment at which time stands still now; `None` if it does not within so many seconds.
-    pub async fn stands(&self, seconds: u64) -> Option<Stood> {
-        let held = self.control("GET", &format!("held?{seconds}"), &Value::Null).await;
-        serde_json::from_value(held).expect("a moment, or none")
+    /// Waits up to `seconds` for the proxy to pause, and returns the paused call.
+    pub async fn paused_call(&self, seconds: u64) -> Option<PausedCall> {
+        let paused = self.control("GET", &format!("held?{seconds}"), &Value::Null).await;
+        serde_json::from_value(paused).expect("a paused call or null")
     }
 
-    /// Time goes on to the next moment.
+    /// Continues to the next pause point.
     pub async fn next(&self) {
         self.control("POST", "on", &Value::Null).await;
     }
 
-    /// Keeps a copy of the account, with what the services remember, and tells its number: the same for the same state.
-    pub async fn copy(&self) -> u64 {
+    /// Saves a snapshot of the account and the services' state, and returns its id. Equal states get the same
+    /// id.
+    pub async fn snapshot(&self) -> u64 {
         self.control("POST", "copy", &Value::Null).await.as_u64().expect("a number")
     }
 
-    /// The account is again what it was when a copy was kept.
+    /// Restores a snapshot of the account.
     pub async fn restore(&self, copy: u64) {
         self.control("POST", "restore", &json!({ "state": copy })).await;
     }
 
-    /// Everything that the account holds, as the service shows it.
+    /// Dumps all resources of the account, as the API describes them.
     pub async fn account(&self) -> String {
         pretty(&self.control("GET", "account", &Value::Null).await)
     }
 
-    /// The same without what the place chose by itself: what was made for the same is the same text.
-    pub async fn named(&self) -> String {
+    /// Dumps the account without provider-generated values, so that equivalent accounts give the same text.
+    pub async fn normalized_account(&self) -> String {
         pretty(&self.control("GET", "account?named", &Value::Null).await)
     }
 
-    /// The ids of what carries the labels of a cluster's resource.
+    /// The ids of the AWS resources that are tagged with this cluster and resource path.
     pub async fn labelled(&self, cluster: &str, path: &str) -> Vec<String> {
         let account = self.control("GET", "account", &Value::Null).await;
         let tags = account["DescribeTags"]["tagSet"].as_array().cloned().unwrap_or_default();
         let with = |key: &str, value: &str| -> BTreeSet<String> {
-            let of_it = tags.iter().filter(|tag| tag["key"] == key && tag["value"] == value);
-            of_it.filter_map(|tag| tag["resourceId"].as_str().map(str::to_owned)).collect()
+            let matching = tags.iter().filter(|tag| tag["key"] == key && tag["value"] == value);
+            matching.filter_map(|tag| tag["resourceId"].as_str().map(str::to_owned)).collect()
         };
         let (of_cluster, of_path) = (with("castrum-cluster", cluster), with("castrum-resource", path));
         of_cluster.intersection(&of_path).cloned().collect()
     }
 
-    /// One call to a service of the account, as somebody else's; it must succeed.
+    /// Calls an API as another user of the account. Panics if the call fails.
     pub async fn call(&self, service: &str, action: &str, fields: &[(&str, &str)]) -> String {
         let version = if service == "ec2" { "2016-11-15" } else { "2015-12-01" };
         let mut form = format!("Action={action}&Version={version}");
@@ -249,7 +258,7 @@ impl Peer {
         }
         let headers = format!(
             "Content-Type: application/x-www-form-urlencoded\r\nAuthorization: AWS4-HMAC-SHA256 \
-             Credential=SOMEBODY/20260101/{REGION}/{service}/aws4_request, SignedHeaders=host, Signature=0\r\n"
+             Credential=TESTUSER/20260101/{REGION}/{service}/aws4_request, SignedHeaders=host, Signature=0\r\n"
         );
         let (status, text) = self.send("POST", "/", &headers, &form).await;
         assert_eq!(status, 200, "{action}: {text}");
@@ -257,11 +266,11 @@ impl Peer {
     }
 }
 
-impl Drop for Peer {
+impl Drop for Emulator {
     fn drop(&mut self) {
         let ended = self.child.kill().and_then(|()| self.child.wait());
         if let Err(error) = ended {
-            eprintln!("the peer could not be ended: {error}");
+            eprintln!("failed to stop the emulator: {error}");
         }
     }
 }

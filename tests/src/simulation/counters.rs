@@ -1,57 +1,57 @@
-//! What a hunt has seen, in numbers.
+//! Statistics of simulation runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::scenario::{Act, Fault, Harm};
+use super::scenario::{Fault, InjectedNodeFault, ScenarioStep};
 
-/// Counts of a hunt.
+/// Counts what the simulation exercised.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Lives.
-    pub lives: u64,
-    /// Their acts.
-    pub acts: u64,
-    /// Runs of the engine, those included that died.
+pub struct Counters {
+    /// Scenarios.
+    pub scenarios: u64,
+    /// Scenario steps.
+    pub steps: u64,
+    /// Engine runs, including killed ones.
     pub runs: u64,
-    /// Runs that died.
-    pub deaths: u64,
-    /// Runs in which somebody asked that a change be tried again.
+    /// Killed runs.
+    pub kills: u64,
+    /// Runs in which the operator retried a rolled-back change.
     pub retries: u64,
-    /// Nodes that were told to go back with their batch.
-    pub recalls: u64,
+    /// Nodes that were rolled back with their batch.
+    pub batch_rollbacks: u64,
     /// Faults of each kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Processes that were replaced by a change.
+    /// Processes that a change restarted.
     pub restarts: u64,
-    /// The most masters that were down by our hand at one time.
+    /// The most masters that a rollout took down at once.
     pub masters_down: usize,
-    /// The most other nodes that were.
+    /// The most other nodes that a rollout took down at once.
     pub workers_down: usize,
-    /// Things that happened.
+    /// Events in the simulated world.
     pub happenings: u64,
 }
 
-impl Tally {
-    /// Counts an act and its faults.
-    pub(super) fn act(&mut self, act: &Act) {
-        self.acts += 1;
-        if act.beside.is_some() {
-            *self.faults.entry("second installer").or_default() += 1;
+impl Counters {
+    /// Counts a scenario step and its faults.
+    pub(super) fn count_step(&mut self, step: &ScenarioStep) {
+        self.steps += 1;
+        if step.concurrent_after_ms.is_some() {
+            *self.faults.entry("concurrent CLI").or_default() += 1;
         }
-        for fault in &act.faults {
-            *self.faults.entry(word(fault)).or_default() += 1;
+        for fault in &step.faults {
+            *self.faults.entry(fault_label(fault)).or_default() += 1;
         }
     }
 
-    /// Adds what another hunt has seen.
+    /// Adds the counts of another simulation.
     pub fn add(&mut self, other: &Self) {
-        self.lives += other.lives;
-        self.acts += other.acts;
+        self.scenarios += other.scenarios;
+        self.steps += other.steps;
         self.runs += other.runs;
-        self.deaths += other.deaths;
+        self.kills += other.kills;
         self.retries += other.retries;
-        self.recalls += other.recalls;
+        self.batch_rollbacks += other.batch_rollbacks;
         for (fault, times) in &other.faults {
             *self.faults.entry(fault).or_default() += times;
         }
@@ -62,42 +62,45 @@ impl Tally {
     }
 }
 
-fn word(fault: &Fault) -> &'static str {
+fn fault_label(fault: &Fault) -> &'static str {
     match fault {
-        Fault::Calls(..) => "calls that fail or lose their answer",
-        Fault::Dead(_) => "a machine's calls never work",
-        Fault::Stale(_) => "stale looks",
-        Fault::Blind(_) => "blind looks",
-        Fault::OwnDisk(..) => "installer's disk full",
-        Fault::OwnClock(_) => "installer's clock off",
-        Fault::Odd(..) => "a change that one node is not well with",
-        Fault::Node(_, _, harm) => match harm {
-            Harm::Off => "power cut",
-            Harm::Lost => "machine lost",
-            Harm::Hangs(_) => "node hangs",
-            Harm::Killed => "agent killed",
-            Harm::Crashes(_) => "process ends",
-            Harm::Cut(true, true, _) => "partition",
-            Harm::Cut(..) => "partition one way",
-            Harm::DiskFull(_) => "node's disk full",
-            Harm::Lies(_) => "lying master",
-            Harm::Clock(_) => "node's clock off",
+        Fault::FlakyCalls(..) => "failed calls or lost responses",
+        Fault::MachineCallsFail(_) => "all calls for one machine fail",
+        Fault::Stale(_) => "stale observations",
+        Fault::ObserveFails(_) => "failed observations",
+        Fault::CliDiskFull(..) => "CLI disk full",
+        Fault::CliClockSkew(_) => "CLI clock skew",
+        Fault::BreaksOneNode(..) => "change breaks one node",
+        Fault::Node(_, _, node_fault) => match node_fault {
+            InjectedNodeFault::Off => "power cut",
+            InjectedNodeFault::Lost => "machine lost",
+            InjectedNodeFault::Hangs(_) => "node hangs",
+            InjectedNodeFault::Killed => "agent killed",
+            InjectedNodeFault::Crashes(_) => "process crash",
+            InjectedNodeFault::Partition(true, true, _) => "partition",
+            InjectedNodeFault::Partition(..) => "one-way partition",
+            InjectedNodeFault::DiskFull(_) => "node disk full",
+            InjectedNodeFault::ServesBadData(_) => "master serves bad data",
+            InjectedNodeFault::Clock(_) => "node clock skew",
         },
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { lives, acts, runs, deaths, retries, restarts, masters_down, workers_down, .. } = self;
-        let happenings = self.happenings;
+        let Self { scenarios, steps, runs, kills, retries, restarts, masters_down, workers_down, .. } = self;
+        let events = self.happenings;
         writeln!(
             f,
-            "{lives} lives with {acts} acts: {runs} runs, {deaths} of them killed, {retries} to try a change again; {happenings} \
-             happenings"
+            "{scenarios} scenarios with {steps} steps: {runs} runs ({kills} killed, {retries} retries), \
+             {events} events"
         )?;
         let most = format!("{masters_down} masters, {workers_down} others");
-        writeln!(f, "{restarts} restarts by a change; the most down at once by our hand: {most}")?;
-        writeln!(f, "{} nodes were told to go back with their batch", self.recalls)?;
+        writeln!(
+            f,
+            "{restarts} restarts caused by changes; most nodes taken down at once by a rollout: {most}"
+        )?;
+        writeln!(f, "{} nodes were rolled back with their batch", self.batch_rollbacks)?;
         for (fault, times) in &self.faults {
             writeln!(f, "{times:>8} {fault}")?;
         }

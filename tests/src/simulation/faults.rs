@@ -1,84 +1,85 @@
-//! What goes wrong in an act, as it is done to the place and to nodes.
+//! Injects the faults of a scenario step into the provider and the nodes.
 
 use castrum_model::names::NodeName;
-use castrum_provider_sim::{Component, Faults, Settings, World};
+use castrum_provider_sim::{ComponentBehavior, Faults, Settings, World};
 
-use super::run::pass;
-use super::scenario::{Act, Fault, Harm};
-use crate::harness::Rig;
+use super::run::sleep_ms;
+use super::scenario::{Fault, InjectedNodeFault, ScenarioStep};
+use crate::harness::Harness;
 
-/// The place with what is wrong with it in an act.
-pub(super) fn place_of(place: &Settings, act: &Act) -> Settings {
-    let (mut faults, mut components) = (Faults::default(), place.components.clone());
-    for fault in &act.faults {
+/// The provider settings with the faults of `step` applied.
+pub(super) fn faulty_settings(base: &Settings, step: &ScenarioStep) -> Settings {
+    let (mut faults, mut components) = (Faults::default(), base.components.clone());
+    for fault in &step.faults {
         match fault {
-            Fault::Calls(before, after) => (faults.before, faults.after) = (*before, *after),
-            Fault::Dead(node) => drop(faults.dead.insert(node.to_string())),
+            Fault::FlakyCalls(before, after) => (faults.before, faults.after) = (*before, *after),
+            Fault::MachineCallsFail(node) => drop(faults.dead.insert(node.to_string())),
             Fault::Stale(millis) => faults.stale = *millis,
-            Fault::Blind(probability) => faults.blind = *probability,
-            Fault::Odd(node, level) => {
+            Fault::ObserveFails(probability) => faults.unobserved = *probability,
+            Fault::BreaksOneNode(node, level) => {
                 let breaks_with = [format!("level = {level}\nnode = {node}\n")].into();
-                let odd = Component { breaks_with, ..place.component.clone() };
-                components.insert("runtime".parse().expect("a name"), odd);
+                let broken = ComponentBehavior { breaks_with, ..base.component.clone() };
+                components.insert("runtime".parse().expect("a name"), broken);
             }
-            Fault::OwnDisk(..) | Fault::OwnClock(_) | Fault::Node(..) => {}
+            Fault::CliDiskFull(..) | Fault::CliClockSkew(_) | Fault::Node(..) => {}
         }
     }
-    Settings { faults, components, ..place.clone() }
+    Settings { faults, components, ..base.clone() }
 }
 
-/// Lets a fault happen in its time, and be over in its time.
-pub(super) async fn happens(rig: &Rig, fault: &Fault) {
+/// Injects a timed fault, and clears it when its duration has passed.
+pub(super) async fn inject(harness: &Harness, fault: &Fault) {
     match fault {
-        Fault::OwnDisk(from, to) => {
-            pass(*from).await;
-            rig.project.fill_disk(true);
-            pass(to - from).await;
-            rig.project.fill_disk(false);
+        Fault::CliDiskFull(from, to) => {
+            sleep_ms(*from).await;
+            harness.project.set_disk_full(true);
+            sleep_ms(to - from).await;
+            harness.project.set_disk_full(false);
         }
-        Fault::Node(node, at, harm) => {
-            pass(*at).await;
-            befalls(&rig.world, node, harm).await;
+        Fault::Node(node, at, node_fault) => {
+            sleep_ms(*at).await;
+            inject_node_fault(&harness.world, node, node_fault).await;
         }
-        Fault::Calls(..)
-        | Fault::Dead(_)
+        Fault::FlakyCalls(..)
+        | Fault::MachineCallsFail(_)
         | Fault::Stale(_)
-        | Fault::Blind(_)
-        | Fault::OwnClock(_)
-        | Fault::Odd(..) => {}
+        | Fault::ObserveFails(_)
+        | Fault::CliClockSkew(_)
+        | Fault::BreaksOneNode(..) => {}
     }
 }
 
-async fn befalls(world: &World, node: &NodeName, harm: &Harm) {
-    match harm {
-        Harm::Off => world.cut_power(node),
-        Harm::Lost => world.lose(node),
-        Harm::Killed => world.kill_agent(node),
-        Harm::Crashes(component) => world.crash(node, component),
-        Harm::Clock(ahead) => world.trouble(node, |trouble| trouble.clock_ms = *ahead),
-        Harm::Hangs(lasts) => {
+async fn inject_node_fault(world: &World, node: &NodeName, node_fault: &InjectedNodeFault) {
+    match node_fault {
+        InjectedNodeFault::Off => world.cut_power(node),
+        InjectedNodeFault::Lost => world.lose(node),
+        InjectedNodeFault::Killed => world.kill_agent(node),
+        InjectedNodeFault::Crashes(component) => world.crash(node, component),
+        InjectedNodeFault::Clock(ahead) => world.change_faults(node, |faults| faults.clock_ms = *ahead),
+        InjectedNodeFault::Hangs(duration_ms) => {
             world.hang(node);
-            pass(*lasts).await;
+            sleep_ms(*duration_ms).await;
             world.thaw(node);
         }
-        Harm::Cut(inwards, outwards, lasts) => {
-            let cut = |is: bool| {
-                let (inwards, outwards) = (*inwards && is, *outwards && is);
-                world.trouble(node, |trouble| (trouble.unreachable, trouble.cut_off) = (inwards, outwards));
+        InjectedNodeFault::Partition(inwards, outwards, duration_ms) => {
+            let cut = |active: bool| {
+                let (inwards, outwards) = (*inwards && active, *outwards && active);
+                world
+                    .change_faults(node, |faults| (faults.unreachable, faults.cut_off) = (inwards, outwards));
             };
             cut(true);
-            pass(*lasts).await;
+            sleep_ms(*duration_ms).await;
             cut(false);
         }
-        Harm::DiskFull(lasts) => {
-            world.trouble(node, |trouble| trouble.disk_full = true);
-            pass(*lasts).await;
-            world.trouble(node, |trouble| trouble.disk_full = false);
+        InjectedNodeFault::DiskFull(duration_ms) => {
+            world.change_faults(node, |faults| faults.disk_full = true);
+            sleep_ms(*duration_ms).await;
+            world.change_faults(node, |faults| faults.disk_full = false);
         }
-        Harm::Lies(lasts) => {
-            world.trouble(node, |trouble| trouble.lies = true);
-            pass(*lasts).await;
-            world.trouble(node, |trouble| trouble.lies = false);
+        InjectedNodeFault::ServesBadData(duration_ms) => {
+            world.change_faults(node, |faults| faults.serves_bad_data = true);
+            sleep_ms(*duration_ms).await;
+            world.change_faults(node, |faults| faults.serves_bad_data = false);
         }
     }
 }

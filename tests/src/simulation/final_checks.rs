@@ -1,104 +1,117 @@
-//! What must be so at the end of an act, whatever went wrong in it.
+//! Checks that must pass at the end of every scenario step, regardless of its faults.
 
 use std::collections::BTreeSet;
 
-use castrum_model::keys::Stage;
-use castrum_model::membership::Since;
+use castrum_model::keys::RotationStage;
+use castrum_model::membership::MemberOrigin;
 use castrum_model::names::NodeName;
 use castrum_planner::plan::Progress;
 
-use super::run::{Ended, Player, Run, started};
-use super::scenario::Deed;
-use crate::assertions::portrait_of_whole;
+use super::run::{Run, RunEnd, ScenarioRunner, started};
+use super::scenario::ScenarioCommand;
+use crate::assertions::converged_summary;
 
-impl Player {
-    /// What must be so after an act whose last run was disturbed by nothing.
-    pub(super) async fn in_the_end(&mut self, deed: &Deed) {
+impl ScenarioRunner {
+    /// Checks the final state of a step whose last run had no faults.
+    pub(super) async fn check_final_state(&mut self, command: &ScenarioCommand) {
         let audit = self.rig.world.audit();
         if !audit.duplicates.is_empty() {
-            self.watch.find("nothing is there twice", format!("{:?}", audit.duplicates));
+            self.watch.violation("no duplicate resources", format!("{:?}", audit.duplicates));
         }
-        if *deed == Deed::Destroy {
+        if *command == ScenarioCommand::Destroy {
             if (audit.resources, audit.agents) != (0, 0) {
-                self.watch.find("a destroy leaves nothing", format!("{:?}", self.rig.world.resources()));
+                self.watch
+                    .violation("destroy removes all resources", format!("{:?}", self.rig.world.resources()));
             }
             return;
         }
-        self.founded();
-        self.whole();
-        self.nothing_is_left_over();
-        let before = self.rig.world.happenings().len();
-        let Run { ended, events, .. } = self.run(&Deed::Again, None, 0).await;
+        self.check_bootstrap();
+        self.check_converged();
+        self.check_nothing_in_progress();
+        let before = self.rig.world.events().len();
+        let Run { ended, events, .. } = self.run(&ScenarioCommand::Reapply, None, 0).await;
         let again: Vec<_> = events.iter().filter_map(started).collect();
-        let changed = &self.rig.world.happenings()[before..];
+        let changed = &self.rig.world.events()[before..];
         if !again.is_empty() || !changed.is_empty() {
-            self.watch.find("a second apply does nothing", format!("{again:?} {changed:?}"));
+            self.watch.violation("a second apply is a no-op", format!("{again:?} {changed:?}"));
         }
-        if !matches!(ended, Ended::Here(outcome) if outcome.progress == Some(Progress::Converged)) {
-            self.watch.find("it converges", "the second apply does not");
+        if !matches!(ended, RunEnd::Finished(outcome) if outcome.progress == Some(Progress::Converged)) {
+            self.watch.violation("apply converges", "the second apply did not converge");
         }
-        self.seen.happenings = self.rig.world.happenings().len();
+        self.cursor.happenings = self.rig.world.events().len();
         self.watch.tally.runs += 1;
     }
 
-    fn founded(&mut self) {
+    fn check_bootstrap(&mut self) {
         let state = self.rig.project.lock().state;
-        let (pinned, charters) = (state.bootstrap_nodes(), state.members());
-        // In the place of one that is a member no more there is another, which founded nothing.
-        let stays = |node: &NodeName| {
-            // After a restore, all that are members then count as if from the beginning.
+        let (pinned, member_lists) = (state.bootstrap_nodes(), state.members());
+        // A bootstrap node that left is replaced in the lock file by a node that did not bootstrap the
+        // component.
+        let is_original_member = |node: &NodeName| {
+            // After a restore, every member counts as an original member.
             !self.restored
-                && charters
-                    .values()
-                    .any(|charter| charter.seats.get(node).is_some_and(|seat| seat.since == Since::Founding))
+                && member_lists.values().any(|member_list| {
+                    member_list
+                        .members
+                        .get(node)
+                        .is_some_and(|member| member.origin == MemberOrigin::Bootstrap)
+                })
         };
-        for (component, founders) in self.rig.world.founders() {
-            if founders.len() > 1 {
-                self.watch.find("a membership is founded once", format!("{component} by {founders:?}"));
-            } else if founders.first() != pinned.get(&component) && founders.iter().all(stays) {
-                let what = format!("{component} by {founders:?}, and {:?} is pinned", pinned.get(&component));
-                self.watch.find("founders are pinned", what);
+        for (component, bootstrap_nodes) in self.rig.world.bootstrap_nodes() {
+            if bootstrap_nodes.len() > 1 {
+                self.watch.violation(
+                    "each component is bootstrapped once",
+                    format!("{component} by {bootstrap_nodes:?}"),
+                );
+            } else if bootstrap_nodes.first() != pinned.get(&component)
+                && bootstrap_nodes.iter().all(is_original_member)
+            {
+                let detail =
+                    format!("{component} by {bootstrap_nodes:?}, but {:?} is pinned", pinned.get(&component));
+                self.watch.violation("bootstrap nodes are pinned", detail);
             }
         }
     }
 
-    /// What was begun has come to its end: members are settled, keys are steady, and nothing is to be replaced any more.
-    fn nothing_is_left_over(&mut self) {
+    /// Checks that no membership change, key rotation, replacement or restore is still in progress.
+    fn check_nothing_in_progress(&mut self) {
         let (lock, keys) = (self.rig.project.lock(), self.rig.project.keys());
-        self.watch.settled(&self.rig.desired(), lock.state.members());
-        if keys.stage != Stage::Steady {
-            self.watch.find("a rotation ends", format!("it is in the stage `{}`", keys.stage.as_str()));
+        self.watch.check_final_members(&self.rig.desired(), lock.state.members());
+        if keys.stage != RotationStage::Steady {
+            self.watch.violation("key rotations finish", format!("still in stage `{}`", keys.stage.as_str()));
         }
         if !lock.state.replaced_nodes().is_empty() {
-            self.watch.find("a replacement ends", format!("{:?}", lock.state.replaced_nodes()));
+            self.watch.violation("replacements finish", format!("{:?}", lock.state.replaced_nodes()));
         }
         if !lock.state.restores().is_empty() {
-            self.watch.find("a restore ends", format!("{:?}", lock.state.restores()));
+            self.watch.violation("restores finish", format!("{:?}", lock.state.restores()));
         }
     }
 
-    /// All that is declared is there and healthy, and nothing else is.
-    fn whole(&mut self) {
-        let (rig, desired) = (&self.rig, self.rig.desired());
-        let (is, shall) = (rig.world.portrait(), portrait_of_whole(rig));
-        if let Some((node, lines)) = shall.iter().find(|(node, lines)| is.get(*node) != Some(lines)) {
-            let what = format!("{node} is {:?}, and shall be {lines:?}", is.get(node));
-            return self.watch.find("all that is declared is well", what);
+    /// Checks that everything declared exists and is healthy, and that nothing else exists.
+    fn check_converged(&mut self) {
+        let (harness, desired) = (&self.rig, self.rig.desired());
+        let (actual, expected) = (harness.world.summary(), converged_summary(harness));
+        if let Some((node, lines)) = expected.iter().find(|(node, lines)| actual.get(*node) != Some(lines)) {
+            let detail = format!("{node} is {:?}, expected {lines:?}", actual.get(node));
+            return self.watch.violation("all declared nodes are healthy", detail);
         }
-        if let Some(what) = self.watch.unwanted(&desired) {
-            return self.watch.find("nodes take workload as they are to", what);
+        if let Some(detail) = self.watch.availability_mismatch(&desired) {
+            return self.watch.violation("nodes have their desired availability", detail);
         }
         let declared: BTreeSet<_> = desired.resources.keys().cloned().collect();
-        let exist = rig.world.resources();
+        let exist = harness.world.resources();
         if exist != declared {
             let other: Vec<_> = exist.symmetric_difference(&declared).map(ToString::to_string).collect();
-            return self.watch.find("nothing is orphaned or missing", format!("{other:?}"));
+            return self.watch.violation("no resource is orphaned or missing", format!("{other:?}"));
         }
-        for (node, carried) in rig.world.carried() {
-            let wanted = &desired.carried[&desired.nodes[&node].role];
-            let other: Vec<_> = carried.iter().filter(|name| !wanted.contains(name)).collect();
+        for (node, installed) in harness.world.installed_components() {
+            let desired_components = &desired.role_components[&desired.nodes[&node].role];
+            let other: Vec<_> = installed.iter().filter(|name| !desired_components.contains(name)).collect();
             if !other.is_empty() {
-                return self.watch.find("what was taken out is gone", format!("{other:?} on {node}"));
+                return self
+                    .watch
+                    .violation("removed components are uninstalled", format!("{other:?} on {node}"));
             }
         }
     }

@@ -1,18 +1,19 @@
-//! What must hold at every moment of a life, whatever goes wrong: held against all that happens, in its order.
+//! Invariants that must hold throughout a scenario, regardless of faults. They are checked against each event
+//! in order.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use castrum_agent_core::Action;
 use castrum_config::render::Renderer;
-use castrum_model::availability::{Availability, Leave};
+use castrum_model::availability::{Availability, DecommissionStep};
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_planner::desired::{Desired, DesiredNode};
-use castrum_provider_sim::{Happened, Happening, Joining};
+use castrum_provider_sim::{JoinMode, SimEvent, SimEventKind};
 
-use super::counters::Tally;
-use super::scenario::Deed;
-use track::Track;
+use super::counters::Counters;
+use super::scenario::ScenarioCommand;
+use track::TrackedNode;
 
 mod members;
 #[cfg(test)]
@@ -20,408 +21,446 @@ mod tests;
 mod track;
 mod trust;
 
-/// Something that must not be.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    /// The rule that was broken.
+pub struct InvariantViolation {
+    /// The name of the invariant.
     pub rule: &'static str,
-    /// How.
-    pub what: String,
+    /// How the invariant was violated.
+    pub detail: String,
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for InvariantViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.rule, self.what)
+        write!(f, "{}: {}", self.rule, self.detail)
     }
 }
 
-/// All that happened so far, as far as rules depend on it.
+/// Replays events and records invariant violations.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
-    tracks: BTreeMap<NodeName, Track>,
+pub(super) struct InvariantChecker {
+    nodes: BTreeMap<NodeName, TrackedNode>,
     members: members::Members,
-    trust: trust::Trust,
-    pub(super) findings: Vec<Finding>,
-    pub(super) tally: Tally,
+    trust: trust::TrustState,
+    pub(super) findings: Vec<InvariantViolation>,
+    pub(super) tally: Counters,
 }
 
-/// What the rules go by in one act.
-pub(super) struct Ground<'a> {
+/// The facts about the current scenario step that the invariants depend on.
+pub(super) struct StepContext<'a> {
     pub(super) desired: &'a Desired,
-    /// How many installers work at once.
-    pub(super) hands: usize,
-    /// Whether nothing goes wrong.
-    pub(super) quiet: bool,
-    /// Whether an installer dies in its midst: then nobody may be there to take back what came too late.
-    pub(super) dies: bool,
-    /// For how many milliseconds a place may not show what is there.
-    pub(super) late_ms: u64,
-    /// What is done.
-    pub(super) deed: &'a Deed,
+    /// The number of concurrent CLI processes.
+    pub(super) cli_count: usize,
+    /// Whether the step has no faults.
+    pub(super) fault_free: bool,
+    /// Whether the CLI is killed during the step, and so may be unable to withdraw a manifest that arrives
+    /// late.
+    pub(super) has_kills: bool,
+    /// How stale an observation may be, in milliseconds.
+    pub(super) stale_ms: u64,
+    /// The command of the step.
+    pub(super) command: &'a ScenarioCommand,
 }
 
-impl Ground<'_> {
-    /// Whether a backup takes the place of what there is: then all that differs comes to a node at once.
+impl StepContext<'_> {
+    /// Whether the step restores a backup. A restore sends all changes to a node at once.
     fn restores(&self) -> bool {
-        matches!(self.deed, Deed::Recover(_))
+        matches!(self.command, ScenarioCommand::Recover(_))
     }
 
     /// Whether the machine of a node is to be replaced.
     fn replaces(&self, node: &NodeName) -> bool {
-        matches!(self.deed, Deed::Replace(replaced) if replaced == node)
+        matches!(self.command, ScenarioCommand::Replace(replaced) if replaced == node)
     }
 }
 
-/// Whoever watches a node learns of its end so many milliseconds after its silence counts.
-const LEARNS_MS: u64 = 20_000;
-/// A look shows what was so long ago.
-const LOOKS_MS: u64 = 5_000;
+/// How long after the heartbeat timeout the CLI may take to notice that a node is down.
+const DETECTION_DELAY_MS: u64 = 20_000;
+/// The maximum age of a normal observation.
+const OBSERVATION_AGE_MS: u64 = 5_000;
 
-impl Watch {
-    pub(super) fn find(&mut self, rule: &'static str, what: impl Into<String>) {
-        self.findings.push(Finding { rule, what: what.into() });
+impl InvariantChecker {
+    pub(super) fn violation(&mut self, rule: &'static str, detail: impl Into<String>) {
+        self.findings.push(InvariantViolation { rule, detail: detail.into() });
     }
 
-    /// Whether something has been wrong with a declared node for longer than anybody may overlook it, whose looks may be so
-    /// late.
-    pub(super) fn impaired<'a>(
+    /// Finds a declared node that has been down for so long that the CLI must have noticed, given
+    /// observations up to `stale_ms` old.
+    pub(super) fn impaired_node<'a>(
         &self,
         desired: &'a Desired,
         now: Timestamp,
-        late_ms: u64,
+        stale_ms: u64,
     ) -> Option<&'a NodeName> {
-        let known = known_before(desired, now);
-        let seen = Timestamp(now.0.saturating_sub(late_ms.saturating_add(LOOKS_MS)));
+        let known_at = known_before(desired, now);
+        let observed_at = Timestamp(now.0.saturating_sub(stale_ms.saturating_add(OBSERVATION_AGE_MS)));
         let wrong = |(name, node): &(&NodeName, &DesiredNode)| {
-            let Some(track) = self.tracks.get(*name) else { return false };
-            let silent = track.off.is_none() && !track.is_heard(node.role);
-            track.impaired.is_some_and(|since| silent && since < known)
-                || track.off.is_some_and(|since| since < seen)
+            let Some(tracked) = self.nodes.get(*name) else { return false };
+            let unreachable = tracked.off_since.is_none() && !tracked.is_reachable(node.role);
+            tracked.impaired_since.is_some_and(|since| unreachable && since < known_at)
+                || tracked.off_since.is_some_and(|since| since < observed_at)
         };
         desired.nodes.iter().find(wrong).map(|(name, _)| name)
     }
 
-    /// A declared node that takes workload otherwise than somebody wants it to.
-    pub(super) fn unwanted(&self, desired: &Desired) -> Option<String> {
-        let wants =
-            |node: &NodeName| desired.state.cordons().get(node).map_or_else(Default::default, |it| it.want);
+    /// Describes a declared node whose availability differs from the desired one.
+    pub(super) fn availability_mismatch(&self, desired: &Desired) -> Option<String> {
+        let wants = |node: &NodeName| {
+            desired.state.cordons().get(node).map_or_else(Default::default, |it| it.desired)
+        };
         let mut workers = desired.nodes.iter().filter(|(_, node)| node.role != Role::Master);
         workers.find_map(|(name, _)| {
-            let (is, shall) = (self.tracks.get(name)?.granted, wants(name));
-            (is != shall).then(|| format!("{name} is {is}, and shall be {shall}"))
+            let (actual, expected) = (self.nodes.get(name)?.availability, wants(name));
+            (actual != expected).then(|| format!("{name} is {actual}, expected {expected}"))
         })
     }
 
-    /// Takes in what happened next.
-    pub(super) fn happened(&mut self, ground: &Ground<'_>, happening: &Happening) {
+    /// Processes the next event.
+    pub(super) fn on_event(&mut self, context: &StepContext<'_>, event: &SimEvent) {
         self.tally.happenings += 1;
-        let Happening { at, node, what } = happening;
-        let track = self.tracks.entry(node.clone()).or_default();
-        track.takes_in(*at, what);
+        let SimEvent { at, node, kind: what } = event;
+        let tracked = self.nodes.entry(node.clone()).or_default();
+        tracked.update(*at, what);
         match what {
-            Happened::Made => {
-                // The masters hold the manifest of the one before, which is none for the next machine.
-                let published = std::mem::take(track).published;
-                (track.published, track.last_impaired) = (published, *at);
-                self.made_beside_itself(node);
-                self.trust.made(node);
+            SimEventKind::Created => {
+                // The masters still hold the previous machine's manifest, which does not apply to the new
+                // machine.
+                let published = std::mem::take(tracked).published;
+                (tracked.published, tracked.last_impaired) = (published, *at);
+                self.check_not_a_member(node);
+                self.trust.on_created(node);
             }
-            Happened::Admitted => self.trust.admitted(node),
-            Happened::Equipped(credentials) => self.equipped(ground, node, credentials),
-            Happened::Gone(is_removed) => {
-                self.trust.gone(node);
-                if *is_removed && *ground.deed != Deed::Destroy {
-                    self.removed(ground, node);
+            SimEventKind::JoinApproved => self.trust.on_joined(node),
+            SimEventKind::CredentialsInstalled(credentials) => {
+                self.on_credentials_installed(context, node, credentials);
+            }
+            SimEventKind::Deleted(is_removed) => {
+                self.trust.on_deleted(node);
+                if *is_removed && *context.command != ScenarioCommand::Destroy {
+                    self.check_removal(context, node);
                 }
             }
-            Happened::Published(generation, components) => {
-                self.published(ground, (node, *at), *generation, components);
+            SimEventKind::Published(generation, components) => {
+                self.on_published(context, (node, *at), *generation, components);
             }
-            Happened::PublishedForAnother(generation) => {
-                let before = std::mem::replace(&mut track.published.0, *generation);
-                self.is_newer(node, before, *generation);
+            SimEventKind::PublishedForOtherMachine(generation) => {
+                let before = std::mem::replace(&mut tracked.published.0, *generation);
+                self.check_generation(node, before, *generation);
             }
-            Happened::TookUp(generation) => self.took_up((node, *at), *generation),
-            Happened::Restarting(component, before, next) => {
+            SimEventKind::ManifestAccepted(generation) => self.on_accepted((node, *at), *generation),
+            SimEventKind::Restarting(component, before, next) => {
                 if before.as_ref() == Some(next) {
-                    self.find("nothing is restarted without a change", format!("{component} on {node}"));
+                    self.violation("no restart without a change", format!("{component} on {node}"));
                 }
-                self.in_order(ground, node, component);
-                self.restarting(ground, node, component);
+                self.check_start_order(context, node, component);
+                self.check_restart(context, node, component);
             }
-            Happened::Starting(component) => self.in_order(ground, node, component),
-            Happened::Healthy(_)
-                if track.impaired.is_some() && !track.healthy.is_empty() && is_back(ground, node, track) =>
+            SimEventKind::Starting(component) => self.check_start_order(context, node, component),
+            SimEventKind::Healthy(_)
+                if tracked.impaired_since.is_some()
+                    && !tracked.healthy.is_empty()
+                    && has_recovered(context, node, tracked) =>
             {
-                track.recovers(*at);
+                tracked.recover(*at);
             }
-            Happened::SeenOff(leave) if *leave > Leave::Cordon => track.joined.clear(),
-            Happened::Joined(component, Joining::Joined) => {
-                track.joined.insert(component.clone());
-                if !self.tracks.values().any(|track| track.was_healthy.contains(component)) {
-                    self.find("founded before joined", format!("{node} joined {component}"));
+            SimEventKind::Decommissioned(leave) if *leave > DecommissionStep::Cordon => {
+                tracked.joined.clear();
+            }
+            SimEventKind::Joined(component, JoinMode::Joined) => {
+                tracked.joined.insert(component.clone());
+                if !self.nodes.values().any(|tracked| tracked.was_healthy.contains(component)) {
+                    self.violation("bootstrap precedes join", format!("{node} joined {component}"));
                 }
             }
-            Happened::Seated(component, what, whom, address) => {
-                self.seated(ground, (node, component), (*what, &(whom.clone(), *address)));
+            SimEventKind::MembersChanged(component, what, member, address) => {
+                self.on_member_operation(context, (node, component), (*what, &(member.clone(), *address)));
             }
-            // Who joins what another one is yet to found from the backup tries again.
-            Happened::Failed(action, error)
-                if ground.quiet && !(ground.restores() && matches!(action, Action::Join { .. })) =>
+            // During a restore, a join may fail and be retried until another node has bootstrapped from the
+            // backup.
+            SimEventKind::Failed(action, error)
+                if context.fault_free && !(context.restores() && matches!(action, Action::Join { .. })) =>
             {
-                self.find("nothing fails where nothing is wrong", format!("{node}: {action:?}: {error}"));
+                self.violation("no failure without a fault", format!("{node}: {action:?}: {error}"));
             }
-            Happened::Off
-            | Happened::On
-            | Happened::Frozen(_)
-            | Happened::Troubled(_)
-            | Happened::Crashed(_)
-            | Happened::Started(_)
-            | Happened::Healthy(_)
-            | Happened::Failed(..)
-            | Happened::Granted(..)
-            | Happened::SeenOff(_)
-            | Happened::Joined(_, Joining::Founded)
-            | Happened::Succeeded(_) => {}
+            SimEventKind::PoweredOff
+            | SimEventKind::PoweredOn
+            | SimEventKind::Frozen(_)
+            | SimEventKind::FaultsChanged(_)
+            | SimEventKind::Crashed(_)
+            | SimEventKind::Started(_)
+            | SimEventKind::Healthy(_)
+            | SimEventKind::Failed(..)
+            | SimEventKind::AvailabilitySet(..)
+            | SimEventKind::Decommissioned(_)
+            | SimEventKind::Joined(_, JoinMode::Bootstrapped)
+            | SimEventKind::AgentUpdateAttempted(_) => {}
         }
     }
 
-    fn published(
+    fn on_published(
         &mut self,
-        ground: &Ground<'_>,
+        context: &StepContext<'_>,
         (node, at): (&NodeName, Timestamp),
         generation: u64,
         components: &[ComponentName],
     ) {
-        let track = &self.tracks[node];
-        let (before, opened) = (track.published.0, track.opened.clone());
-        self.is_newer(node, before, generation);
-        self.trust.signs(node, generation);
+        let tracked = &self.nodes[node];
+        let (before, opened) = (tracked.published.0, tracked.opened.clone());
+        self.check_generation(node, before, generation);
+        self.trust.on_signed(node, generation);
         for component in components.iter().filter(|component| !opened.contains(*component)) {
-            if let Some(required) = self.lacks(ground.desired, node, component) {
-                self.find("the order of waves", format!("{component} opened on {node} before {required}"));
+            if let Some(required) = self.unmet_dependency(context.desired, node, component) {
+                self.violation(
+                    "waves follow dependency order",
+                    format!("{component} was enabled on {node} before {required}"),
+                );
             }
         }
-        let track = self.tracks.get_mut(node).expect("it is known");
-        track.published = (generation, at);
-        track.opened = components.iter().cloned().collect();
+        let tracked = self.nodes.get_mut(node).expect("the node is tracked");
+        tracked.published = (generation, at);
+        tracked.opened = components.iter().cloned().collect();
     }
 
-    fn took_up(&mut self, (node, at): (&NodeName, Timestamp), generation: u64) {
-        let track = self.tracks.get_mut(node).expect("it is known");
-        let before = std::mem::replace(&mut track.took_up, generation);
-        track.late = (track.last_impaired >= track.published.1).then_some(at);
+    fn on_accepted(&mut self, (node, at): (&NodeName, Timestamp), generation: u64) {
+        let tracked = self.nodes.get_mut(node).expect("the node is tracked");
+        let before = std::mem::replace(&mut tracked.accepted_generation, generation);
+        tracked.accepted_late_at = (tracked.last_impaired >= tracked.published.1).then_some(at);
         if before >= generation {
-            self.find("generations only grow", format!("{node} went from {before} to {generation}"));
+            self.violation("generations increase", format!("{node} went from {before} to {generation}"));
         }
-        self.is_signed_for(node, generation);
+        self.check_signature(node, generation);
     }
 
-    fn is_newer(&mut self, node: &NodeName, before: u64, generation: u64) {
+    fn check_generation(&mut self, node: &NodeName, before: u64, generation: u64) {
         if before >= generation {
-            self.find("generations only grow", format!("{node} was given {generation} after {before}"));
+            self.violation("generations increase", format!("{node} was given {generation} after {before}"));
         }
     }
 
-    /// An installer removed a machine: whose it was has left, and was to.
-    fn removed(&mut self, ground: &Ground<'_>, node: &NodeName) {
-        let renderer = &ground.desired.renderer;
-        let mut known = renderer.names().filter(|name| renderer.has_availability(name));
-        if let Some(component) = known.find(|name| self.tracks[node].joined.contains(*name)) {
-            self.find("who leaves is seen off", format!("{node} was removed as a member of {component}"));
+    /// Checks that a machine that the CLI removed was meant to be removed and was decommissioned first.
+    fn check_removal(&mut self, context: &StepContext<'_>, node: &NodeName) {
+        let renderer = &context.desired.renderer;
+        let mut components = renderer.names().filter(|name| renderer.has_availability(name));
+        if let Some(component) = components.find(|name| self.nodes[node].joined.contains(*name)) {
+            self.violation(
+                "nodes are decommissioned before removal",
+                format!("{node} was removed as a member of {component}"),
+            );
         }
-        if let Some(component) = self.members.seat_of(node) {
-            let what = format!("{node} was removed with a seat in {component}");
-            self.find("no member is removed before it is expelled", what);
+        if let Some(component) = self.members.membership_of(node) {
+            let detail = format!("{node} was removed while in the member list of {component}");
+            self.violation("members are removed before their machines", detail);
         }
-        let stays = ground.desired.nodes.contains_key(node) && !ground.replaces(node);
-        // Whose place hides it, and who is silent for longer than that counts, is taken for gone.
-        let silence_ms = u64::from(ground.desired.limits.silence_seconds) * 1000;
-        let track = &self.tracks[node];
-        let silent =
-            track.gone.zip(track.impaired).is_some_and(|(gone, since)| gone.since(since) >= silence_ms);
-        if stays && !(silent && ground.late_ms > silence_ms) {
-            self.find("what is declared is not removed", node.as_str());
+        let stays = context.desired.nodes.contains_key(node) && !context.replaces(node);
+        // A node counts as lost if stale observations omit its machine and its heartbeat has timed out.
+        let heartbeat_timeout_ms = u64::from(context.desired.limits.heartbeat_seconds) * 1000;
+        let tracked = &self.nodes[node];
+        let timed_out = tracked
+            .gone_since
+            .zip(tracked.impaired_since)
+            .is_some_and(|(gone, since)| gone.since(since) >= heartbeat_timeout_ms);
+        if stays && !(timed_out && context.stale_ms > heartbeat_timeout_ms) {
+            self.violation("declared nodes are not removed", node.as_str());
         }
     }
 
-    /// What a component requires and was never healthy where it is needed.
-    fn lacks(&self, desired: &Desired, node: &NodeName, component: &ComponentName) -> Option<String> {
+    /// Finds a dependency of `component` that was never healthy on the nodes where it is needed.
+    fn unmet_dependency(
+        &self,
+        desired: &Desired,
+        node: &NodeName,
+        component: &ComponentName,
+    ) -> Option<String> {
         let renderer = &desired.renderer;
-        if !renderer.names().any(|known| known == component) {
+        if !renderer.names().any(|name| name == component) {
             return None;
         }
         let role = desired.nodes.get(node)?.role;
-        let was = |node: &NodeName, required| {
-            self.tracks.get(node).is_some_and(|t| t.was_healthy.contains(required))
+        let was_healthy = |node: &NodeName, required| {
+            self.nodes.get(node).is_some_and(|t| t.was_healthy.contains(required))
         };
         renderer.requires(component).iter().find_map(|required| {
             let here = renderer.roles(required).contains(&role);
             let voters = self.voters(desired, required);
-            let there = voters.iter().filter(|voter| was(voter, required)).count();
-            let quorum = renderer.is_quorum(required) && there <= voters.len() / 2;
-            ((here && !was(node, required)) || quorum).then(|| required.to_string())
+            let healthy_count = voters.iter().filter(|voter| was_healthy(voter, required)).count();
+            let quorum = renderer.is_quorum(required) && healthy_count <= voters.len() / 2;
+            ((here && !was_healthy(node, required)) || quorum).then(|| required.to_string())
         })
     }
 
-    /// A process is about to run anew: what it requires on its node is there.
-    fn in_order(&mut self, ground: &Ground<'_>, node: &NodeName, component: &ComponentName) {
-        let (renderer, track) = (&ground.desired.renderer, &self.tracks[node]);
-        if !renderer.names().any(|known| known == component) {
+    /// Checks that the dependencies of a starting component are healthy on its node.
+    fn check_start_order(&mut self, context: &StepContext<'_>, node: &NodeName, component: &ComponentName) {
+        let (renderer, tracked) = (&context.desired.renderer, &self.nodes[node]);
+        if !renderer.names().any(|name| name == component) {
             return;
         }
-        let Some(role) = ground.desired.nodes.get(node).map(|node| node.role) else { return };
+        let Some(role) = context.desired.nodes.get(node).map(|node| node.role) else { return };
         let here =
             renderer.requires(component).iter().filter(|required| renderer.roles(required).contains(&role));
         let missing: Vec<String> =
-            here.filter(|required| !track.healthy.contains(*required)).map(ToString::to_string).collect();
+            here.filter(|required| !tracked.healthy.contains(*required)).map(ToString::to_string).collect();
         if !missing.is_empty() {
             let missing = missing.join(", ");
-            self.find("the order on a node", format!("{component} was started on {node} before {missing}"));
+            self.violation(
+                "components start in dependency order",
+                format!("{component} was started on {node} before {missing}"),
+            );
         }
     }
 
-    /// A change interrupts something on a node.
-    fn restarting(&mut self, ground: &Ground<'_>, node: &NodeName, component: &ComponentName) {
-        let Some(role) = ground.desired.nodes.get(node).map(|node| node.role) else { return };
+    /// Checks the disruption limits when a change restarts a component.
+    fn check_restart(&mut self, context: &StepContext<'_>, node: &NodeName, component: &ComponentName) {
+        let Some(role) = context.desired.nodes.get(node).map(|node| node.role) else { return };
         self.tally.restarts += 1;
-        let track = self.tracks.get_mut(node).expect("it is known");
-        if !track.healthy.remove(component) {
+        let tracked = self.nodes.get_mut(node).expect("the node is tracked");
+        if !tracked.healthy.remove(component) {
             return;
         }
-        if !track.is_undisturbed() {
-            // Who was away in its turn is not to make its change when others are known to be away.
-            if let Some(at) = track.late.filter(|_| role == Role::Master && !ground.dies) {
-                self.quorum(ground, (node, at), component);
+        if !tracked.is_undisturbed() {
+            // A master that missed its turn must not apply its change while other masters are known to be
+            // down.
+            if let Some(at) = tracked.accepted_late_at.filter(|_| role == Role::Master && !context.has_kills)
+            {
+                self.check_quorum(context, (node, at), component);
             }
             return;
         }
-        if ground.restores() {
+        if context.restores() {
             return;
         }
-        track.by_hand.insert(component.clone());
-        let published = track.published.1;
+        tracked.restarting.insert(component.clone());
+        let published = tracked.published.1;
         let is_master =
-            |name: &NodeName| ground.desired.nodes.get(name).is_some_and(|n| n.role == Role::Master);
+            |name: &NodeName| context.desired.nodes.get(name).is_some_and(|n| n.role == Role::Master);
         let (masters, others): (Vec<NodeName>, Vec<NodeName>) = self.down().partition(is_master);
         let counts = (masters.len(), others.len());
         if role == Role::Master {
             self.tally.masters_down = self.tally.masters_down.max(counts.0);
-            if counts.0 > ground.hands {
+            if counts.0 > context.cli_count {
                 let names: Vec<&str> = masters.iter().map(NodeName::as_str).collect();
-                self.find("masters are changed one at a time", names.join(", "));
+                self.violation("masters are changed one at a time", names.join(", "));
             }
-            self.quorum(ground, (node, published), component);
+            self.check_quorum(context, (node, published), component);
             return;
         }
         self.tally.workers_down = self.tally.workers_down.max(counts.1);
-        let limit = ground.desired.limits.agents_at_once as usize * ground.hands;
+        let limit = context.desired.limits.max_unavailable as usize * context.cli_count;
         if counts.1 > limit {
-            self.find("no more at once than the limit", format!("{} of {limit}", counts.1));
+            self.violation("unavailable nodes stay within the limit", format!("{} of {limit}", counts.1));
         }
-        self.busy(ground, node, component);
-        self.zone(ground, node, &others);
-        self.enough(ground, node, &others);
+        self.check_drained(context, node, component);
+        self.check_zone(context, node, &others);
+        self.check_min_available(context, node, &others);
     }
 
-    /// What workload runs in is not interrupted before that is gone.
-    fn busy(&mut self, ground: &Ground<'_>, node: &NodeName, component: &ComponentName) {
-        let (renderer, track) = (&ground.desired.renderer, &self.tracks[node]);
-        let busy = |of: &&ComponentName| renderer.has_availability(of) && stands_on(renderer, of, component);
-        let member = track.joined.iter().find(busy).filter(|_| track.granted != Availability::Drained);
+    /// Checks that a node is drained before a component that hosts workload restarts.
+    fn check_drained(&mut self, context: &StepContext<'_>, node: &NodeName, component: &ComponentName) {
+        let (renderer, tracked) = (&context.desired.renderer, &self.nodes[node]);
+        let busy =
+            |name: &&ComponentName| renderer.has_availability(name) && depends_on(renderer, name, component);
+        let member =
+            tracked.joined.iter().find(busy).filter(|_| tracked.availability != Availability::Drained);
         if let Some(member) = member {
-            let what = format!("{component} on {node}, which takes workload of {member}");
-            self.find("nothing is restarted under workload", what);
+            let detail = format!("{component} on {node}, which runs workload of {member}");
+            self.violation("nodes are drained before a restart", detail);
         }
     }
 
-    /// Not all of a group in a zone are interrupted at once, where one after the other would do.
-    fn zone(&mut self, ground: &Ground<'_>, node: &NodeName, down: &[NodeName]) {
+    /// Checks that a rollout does not take down all nodes of a group in one zone, if there are several.
+    fn check_zone(&mut self, context: &StepContext<'_>, node: &NodeName, down: &[NodeName]) {
         let part = |name: &NodeName| {
-            let node = ground.desired.nodes.get(name)?;
-            Some((&node.group, ground.desired.zone_of(node)?))
+            let node = context.desired.nodes.get(name)?;
+            Some((&node.group, context.desired.zone_of(node)?))
         };
         let Some(own) = part(node) else { return };
-        let all = ground.desired.nodes.keys().filter(|name| part(name) == Some(own)).count();
+        let all = context.desired.nodes.keys().filter(|name| part(name) == Some(own)).count();
         let down = down.iter().filter(|name| part(name) == Some(own)).count();
-        if all > 1 && down == all && ground.hands == 1 {
-            self.find("no zone loses all of a group", format!("{all} of {} in {}", own.0, own.1));
+        if all > 1 && down == all && context.cli_count == 1 {
+            self.violation("no zone loses a whole group", format!("{all} of {} in {}", own.0, own.1));
         }
     }
 
-    /// Half of a group of private agents goes on serving, and as many public ones as are to. While several are away, one more may
-    /// fail.
-    fn enough(&mut self, ground: &Ground<'_>, node: &NodeName, down: &[NodeName]) {
-        let declared = &ground.desired.nodes;
+    /// Checks that half of each private agent group and the minimum of public agents keep serving. While
+    /// several nodes are down, there must be room for one more failure.
+    fn check_min_available(&mut self, context: &StepContext<'_>, node: &NodeName, down: &[NodeName]) {
+        let declared = &context.desired.nodes;
         let (role, group) = (declared[node].role, &declared[node].group);
         let is_public = role == Role::PublicAgent;
         let counts = |name: &&NodeName| {
             declared.get(*name).is_some_and(|it| it.role == role && (is_public || it.group == *group))
         };
         let (all, down) = (declared.keys().filter(counts).count(), down.iter().filter(counts).count());
-        let least = if is_public { ground.desired.limits.public_least(all) } else { all / 2 }.max(1);
-        if all > 1 && ground.hands == 1 && all - down < least + usize::from(down > 1) {
-            self.find("enough go on serving", format!("{down} of {all} like {node} are down"));
+        let least = if is_public { context.desired.limits.min_public_agents(all) } else { all / 2 }.max(1);
+        if all > 1 && context.cli_count == 1 && all - down < least + usize::from(down > 1) {
+            self.violation(
+                "enough nodes keep serving",
+                format!("{down} of {all} nodes in the pool of {node} are down"),
+            );
         }
     }
 
-    /// The nodes that a change interrupts now. One on which something has crashed is down already: its change may come to it.
+    /// The nodes that a change currently disrupts. A node with a crashed component is excluded, because it
+    /// was already down.
     fn down(&self) -> impl Iterator<Item = NodeName> {
-        let down =
-            |track: &Track| !track.by_hand.is_empty() && track.crashed.is_empty() && track.is_undisturbed();
-        self.tracks.iter().filter(move |(_, track)| down(track)).map(|(name, _)| name.clone())
+        let down = |tracked: &TrackedNode| {
+            !tracked.restarting.is_empty() && tracked.crashed.is_empty() && tracked.is_undisturbed()
+        };
+        self.nodes.iter().filter(move |(_, tracked)| down(tracked)).map(|(name, _)| name.clone())
     }
 
-    /// Whether a node serves with a component, as far as anybody could know.
-    fn serves(&self, node: &NodeName, component: &ComponentName, known: Timestamp) -> bool {
-        let Some(track) = self.tracks.get(node) else { return false };
-        // What was lost since the change was decided upon could not be known.
-        track.last_impaired > known || (!track.is_hindered() && track.healthy.contains(component))
+    /// Whether `node` serves `component`, as far as the CLI could know at `known_at`.
+    fn serves(&self, node: &NodeName, component: &ComponentName, known_at: Timestamp) -> bool {
+        let Some(tracked) = self.nodes.get(node) else { return false };
+        // The CLI could not know about a failure that began after it decided on the change.
+        tracked.last_impaired > known_at || (!tracked.is_isolated() && tracked.healthy.contains(component))
     }
 
-    /// A change does not take the quorum of what it interrupts, as far as anybody could know.
-    fn quorum(
+    /// Checks that a restart does not break quorum, as far as the CLI could know.
+    fn check_quorum(
         &mut self,
-        ground: &Ground<'_>,
+        context: &StepContext<'_>,
         (node, published): (&NodeName, Timestamp),
         component: &ComponentName,
     ) {
-        if !ground.desired.renderer.is_quorum(component) {
+        if !context.desired.renderer.is_quorum(component) {
             return;
         }
-        let known = known_before(ground.desired, published);
-        let voters = self.voters(ground.desired, component);
+        let known_at = known_before(context.desired, published);
+        let voters = self.voters(context.desired, component);
         let (all, others) = (voters.len(), voters.iter().filter(|voter| *voter != node));
-        let others = others.filter(|voter| self.serves(voter, component, known)).count();
+        let others = others.filter(|voter| self.serves(voter, component, known_at)).count();
         let majority = all / 2 + 1;
         if others + 1 >= majority && others < majority && all > 2 {
-            self.find(
-                "no quorum is lost by our hand",
+            self.violation(
+                "rollouts never break quorum",
                 format!("{component} on {node}: {others} of {all} are left"),
             );
         }
     }
 }
 
-/// Whether a component cannot be there without another one on its node.
-fn stands_on(renderer: &Renderer, component: &ComponentName, other: &ComponentName) -> bool {
+/// Whether `component` is `other` or transitively depends on it.
+fn depends_on(renderer: &Renderer, component: &ComponentName, other: &ComponentName) -> bool {
     component == other
-        || renderer.requires(component).iter().any(|required| stands_on(renderer, required, other))
+        || renderer.requires(component).iter().any(|required| depends_on(renderer, required, other))
 }
 
-/// What could be known when something was decided at `now`.
+/// The latest time of a failure that the CLI must have known about at `now`.
 fn known_before(desired: &Desired, now: Timestamp) -> Timestamp {
-    let learns = u64::from(desired.limits.silence_seconds) * 1000 + LEARNS_MS;
-    Timestamp(now.0.saturating_sub(learns))
+    let delay_ms = u64::from(desired.limits.heartbeat_seconds) * 1000 + DETECTION_DELAY_MS;
+    Timestamp(now.0.saturating_sub(delay_ms))
 }
 
 fn masters(desired: &Desired) -> impl Iterator<Item = &NodeName> {
     desired.nodes.iter().filter(|(_, node)| node.role == Role::Master).map(|(name, _)| name)
 }
 
-/// Whether all that a node carries is healthy again.
-fn is_back(ground: &Ground<'_>, node: &NodeName, track: &Track) -> bool {
-    let Some(role) = ground.desired.nodes.get(node).map(|node| node.role) else { return true };
-    let with_process = |name: &&ComponentName| track.opened.contains(*name);
-    ground.desired.carried[&role].iter().filter(with_process).all(|name| track.healthy.contains(name))
+/// Whether all enabled components of a node are healthy again.
+fn has_recovered(context: &StepContext<'_>, node: &NodeName, tracked: &TrackedNode) -> bool {
+    let Some(role) = context.desired.nodes.get(node).map(|node| node.role) else { return true };
+    let with_process = |name: &&ComponentName| tracked.opened.contains(*name);
+    context.desired.role_components[&role]
+        .iter()
+        .filter(with_process)
+        .all(|name| tracked.healthy.contains(name))
 }

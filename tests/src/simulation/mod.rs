@@ -1,11 +1,10 @@
-//! The hunt: whole lives of clusters, each drawn from one number, in which everything goes wrong that can be made to.
+//! Deterministic simulation tests: random cluster lifecycles with injected faults.
 //!
 //! ```text
-//! seed ─▶ Script: a cluster, acts, faults ─▶ play: engines on a simulated world ─▶ happenings ─▶ Watch ─▶ findings
+//! seed ─▶ Scenario (cluster, steps, faults) ─▶ engine runs ─▶ events ─▶ InvariantChecker ─▶ violations
 //! ```
 //!
-//! From the seed everything follows, so that a finding is told by its seed alone, and is there again when that is played
-//! again.
+//! The seed determines everything, so the seed alone reproduces a violation.
 
 mod counters;
 mod faults;
@@ -15,6 +14,6 @@ mod rng;
 mod run;
 mod scenario;
 
-pub use counters::Tally;
-pub use run::{Life, live};
-pub use scenario::{Act, Deed, Fault, Harm, Script};
+pub use counters::Counters;
+pub use run::{ScenarioReport, run_scenario};
+pub use scenario::{Fault, InjectedNodeFault, Scenario, ScenarioCommand, ScenarioStep};

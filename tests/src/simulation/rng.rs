@@ -1,11 +1,11 @@
-//! Chance from one seed: the same seed, the same draws.
+//! A seeded, deterministic random number generator.
 
-/// A stream of draws.
+/// A deterministic stream of random numbers.
 #[derive(Debug, Clone)]
-pub struct Chance(u64);
+pub struct SeededRng(u64);
 
-impl Chance {
-    /// The stream of `seed`.
+impl SeededRng {
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -19,7 +19,7 @@ impl Chance {
         z ^ (z >> 31)
     }
 
-    /// A number below `end`, which is more than 0.
+    /// A number below `end`, which must be positive.
     pub fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }
@@ -29,19 +29,20 @@ impl Chance {
         low + self.below(high - low + 1)
     }
 
-    /// The same for counts.
+    /// Like `between`, for `u32`.
     pub fn count(&mut self, low: u32, high: u32) -> u32 {
-        u32::try_from(self.between(u64::from(low), u64::from(high))).expect("between two of them")
+        u32::try_from(self.between(u64::from(low), u64::from(high)))
+            .expect("the value is between two u32 values")
     }
 
-    /// Whether something happens that happens so many times in a hundred.
+    /// Returns `true` with a probability of `percent` in 100.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// One of several.
-    pub fn pick<T: Clone>(&mut self, of: &[T]) -> T {
-        let index = usize::try_from(self.below(of.len() as u64)).expect("an index");
-        of[index].clone()
+    /// Picks a random element.
+    pub fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        let index = usize::try_from(self.below(items.len() as u64)).expect("an index");
+        items[index].clone()
     }
 }

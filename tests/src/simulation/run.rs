@@ -1,4 +1,4 @@
-//! Playing a life: real engines on a simulated world, while what was drawn goes wrong.
+//! Runs a scenario: real engines on a simulated world, with the scenario's faults injected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,155 +10,160 @@ use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Timestamp};
 use castrum_planner::desired::Desired;
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use castrum_planner::lock::{Lock, PendingRestore, StateChange};
-use castrum_planner::plan::{Area, Blocked, Gate as Open, Progress, StepId, StepReason};
+use castrum_planner::plan::{Blocked, Condition as Open, FailureArea, Progress, StepId, StepReason};
 use castrum_provider::Clock;
-use castrum_provider_sim::{Component, Happening};
+use castrum_provider_sim::{ComponentBehavior, SimEvent};
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::counters::Tally;
-use super::faults::{happens, place_of};
-use super::invariants::{Finding, Ground, Watch};
-use super::scenario::{Act, Deed, Fault, Script};
+use super::counters::Counters;
+use super::faults::{faulty_settings, inject};
+use super::invariants::{InvariantChecker, InvariantViolation, StepContext};
+use super::scenario::{Fault, Scenario, ScenarioCommand, ScenarioStep};
 use crate::cluster::blob;
-use crate::harness::{Heard, Rig};
-use crate::interceptor::{Gate, Moment};
+use crate::harness::{EventRecorder, Harness};
+use crate::interceptor::{Interceptor, KillPoint};
 use crate::keyring::begin_rotation;
 use crate::state::StateFixture as _;
 
-/// A life that was lived.
+/// The result of running a scenario.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Life {
-    /// What must not be.
-    pub findings: Vec<Finding>,
-    /// What there was of everything.
-    pub tally: Tally,
-    /// What was done and how it ended, for people.
-    pub diary: Vec<String>,
-    /// Everything that happened in the world.
-    pub happenings: Vec<Happening>,
+pub struct ScenarioReport {
+    /// The violated invariants.
+    pub findings: Vec<InvariantViolation>,
+    /// Statistics of the scenario.
+    pub tally: Counters,
+    /// A human-readable log of the steps and their outcomes.
+    pub log: Vec<String>,
+    /// All events in the simulated world.
+    pub happenings: Vec<SimEvent>,
 }
 
-/// Lives a life, to its end or to the first act with a finding.
-pub fn live(script: &Script) -> Life {
+/// Runs a scenario to its end, or to the first step that violates an invariant.
+pub fn run_scenario(scenario: &Scenario) -> ScenarioReport {
     let runtime = castrum_provider_sim::runtime().expect("a runtime");
     runtime.block_on(async {
-        let mut player = Player::new(script);
-        for act in &script.acts {
-            player.act(act).await;
-            if !player.watch.findings.is_empty() {
+        let mut runner = ScenarioRunner::new(scenario);
+        for step in &scenario.steps {
+            Box::pin(runner.run_step(step)).await;
+            if !runner.watch.findings.is_empty() {
                 break;
             }
         }
-        player.ended()
+        runner.into_report()
     })
 }
 
-pub(super) struct Player {
-    pub(super) rig: Rig,
-    whole: Script,
-    pub(super) watch: Watch,
-    diary: Vec<String>,
-    pub(super) seen: Seen,
-    /// Whether a backup has taken the place of what there was.
+pub(super) struct ScenarioRunner {
+    pub(super) rig: Harness,
+    scenario: Scenario,
+    pub(super) watch: InvariantChecker,
+    log: Vec<String>,
+    pub(super) cursor: HistoryCursor,
+    /// Whether a backup has been restored.
     pub(super) restored: bool,
 }
 
-/// How much of what there is has been taken in.
+/// How many entries of each history the checker has processed.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct HistoryCursor {
     pub(super) happenings: usize,
-    pub(super) charters: usize,
+    pub(super) member_lists: usize,
     pub(super) stages: usize,
 }
 
-/// No run takes longer, in milliseconds,
-const LONGEST: Duration = Duration::from_hours(2);
-/// nor touches the world more often.
-const BUSIEST: usize = 8_000;
-/// Between two runs somebody has to start the second, in milliseconds.
+/// A run that takes longer than this counts as hung.
+const MAX_RUN_TIME: Duration = Duration::from_hours(2);
+/// A run with more operations than this counts as hung.
+const MAX_OPERATIONS: usize = 8_000;
+/// The time that the operator takes to start the next run, in milliseconds.
 const PAUSE_MS: u64 = 3_000;
-/// No step is begun more often where nothing goes wrong.
-const REPEATED: usize = 3;
+/// How often the same step may start in a fault-free run.
+const MAX_STEP_STARTS: usize = 3;
 
 /// A run, and when it ended.
 pub(super) struct Run {
-    pub(super) ended: Ended,
+    pub(super) ended: RunEnd,
     pub(super) events: Vec<Event>,
     at: Timestamp,
-    /// What there was of resources then.
-    left: usize,
+    /// The number of resources when the run ended.
+    resource_count: usize,
 }
 
 /// How a run ended.
-pub(super) enum Ended {
-    Died,
-    /// It went on for longer than any may.
-    Never,
-    Here(Box<Outcome>),
+pub(super) enum RunEnd {
+    Killed,
+    /// The run exceeded the time or operation limit.
+    Hung,
+    Finished(Box<Outcome>),
 }
 
-impl Player {
-    fn new(script: &Script) -> Self {
-        let rig = Rig::new(script.cluster.clone(), script.place.clone());
-        rig.world.record();
-        rig.project.keep_keys(&rig.world);
-        let (watch, diary, seen) = (Watch::default(), Vec::new(), Seen::default());
-        Self { rig, whole: script.clone(), watch, diary, seen, restored: false }
+impl ScenarioRunner {
+    fn new(scenario: &Scenario) -> Self {
+        let harness = Harness::new(scenario.cluster.clone(), scenario.settings.clone());
+        harness.world.record();
+        harness.project.track_keys(&harness.world);
+        let (checker, log, cursor) = (InvariantChecker::default(), Vec::new(), HistoryCursor::default());
+        Self { rig: harness, scenario: scenario.clone(), watch: checker, log, cursor, restored: false }
     }
 
-    fn ended(mut self) -> Life {
-        self.watch.tally.lives = 1;
-        let happenings = self.rig.world.happenings();
-        Life { findings: self.watch.findings, tally: self.watch.tally, diary: self.diary, happenings }
+    fn into_report(mut self) -> ScenarioReport {
+        self.watch.tally.scenarios = 1;
+        let events = self.rig.world.events();
+        ScenarioReport {
+            findings: self.watch.findings,
+            tally: self.watch.tally,
+            log: self.log,
+            happenings: events,
+        }
     }
 
-    async fn act(&mut self, act: &Act) {
-        self.watch.tally.act(act);
-        self.diary.push(format!("{act:?}"));
-        self.turn_to(&act.deed);
-        self.restored |= matches!(act.deed, Deed::Recover(_));
-        let quiet = act.faults.is_empty() && act.deaths.is_empty() && act.beside.is_none();
-        if quiet {
-            let run = self.run(&act.deed, None, 0).await;
-            self.judge((act, quiet), run);
+    async fn run_step(&mut self, act: &ScenarioStep) {
+        self.watch.tally.count_step(act);
+        self.log.push(format!("{act:?}"));
+        self.prepare(&act.command);
+        self.restored |= matches!(act.command, ScenarioCommand::Recover(_));
+        let fault_free = act.faults.is_empty() && act.kills.is_empty() && act.concurrent_after_ms.is_none();
+        if fault_free {
+            let run = self.run(&act.command, None, 0).await;
+            self.check_run((act, fault_free), run);
         } else {
-            self.troubled(act).await;
-            self.peace().await;
-            let run = self.run(&act.deed, None, 0).await;
-            let tried_again = self.retry(act, &run);
-            self.judge((act, quiet), run);
-            if let Some(desired) = tried_again {
+            Box::pin(self.run_with_faults(act)).await;
+            self.clear_faults().await;
+            let run = self.run(&act.command, None, 0).await;
+            let retry_desired = self.retry(act, &run);
+            self.check_run((act, fault_free), run);
+            if let Some(desired) = retry_desired {
                 self.watch.tally.retries += 1;
-                let run = self.run_for(&act.deed, desired, (None, 0)).await;
-                self.judge((act, quiet), run);
+                let run = self.run_for(&act.command, desired, (None, 0)).await;
+                self.check_run((act, fault_free), run);
             }
         }
         if self.watch.findings.is_empty() {
-            self.in_the_end(&act.deed).await;
+            self.check_final_state(&act.command).await;
         }
     }
 
-    /// What went wrong may have cost a node its change, which only somebody who asks for it has tried again. Where nothing did,
-    /// there is nothing to ask for.
-    fn retry(&self, act: &Act, run: &Run) -> Option<Desired> {
-        let Ended::Here(outcome) = &run.ended else { return None };
-        let went_back = |blocked: &Blocked| matches!(blocked.gate, Open::FellBack { .. });
-        let due = !act.faults.is_empty() && outcome.plan.blocked.iter().any(went_back);
-        due.then(|| self.rig.desired().tried_again(&outcome.observed))
+    /// The desired state for a retry, if a fault made a node roll back. Only the operator retries a
+    /// rolled-back change.
+    fn retry(&self, step: &ScenarioStep, run: &Run) -> Option<Desired> {
+        let RunEnd::Finished(outcome) = &run.ended else { return None };
+        let rolled_back = |blocked: &Blocked| matches!(blocked.condition, Open::RolledBack { .. });
+        let due = !step.faults.is_empty() && outcome.plan.blocked.iter().any(rolled_back);
+        due.then(|| self.rig.desired().with_retries(&outcome.observed))
     }
 
-    /// Declares what the deed is about.
-    fn turn_to(&mut self, deed: &Deed) {
-        let (cluster, original, now) = (&mut self.rig.cluster, &self.whole.cluster, self.rig.world.now());
-        match deed {
-            Deed::Configure(component, setting, value) => {
+    /// Edits the blueprint, the lock file or the simulated world as `command` requires.
+    fn prepare(&mut self, command: &ScenarioCommand) {
+        let (cluster, original, now) = (&mut self.rig.cluster, &self.scenario.cluster, self.rig.world.now());
+        match command {
+            ScenarioCommand::Configure(component, setting, value) => {
                 let settings = cluster.blueprint.stack.settings.entry((*component).to_owned()).or_default();
                 settings.insert((*setting).to_owned(), json!(value));
             }
-            Deed::Upgrade(component) => {
+            ScenarioCommand::Upgrade(component) => {
                 let name: ComponentName = component.parse().expect("a name");
                 self.rig.project.change(|lock| {
                     let bundle =
@@ -168,234 +173,283 @@ impl Player {
                     *bundle = Blob { digest, size: bundle.size };
                 });
             }
-            Deed::Remove(names) => {
+            ScenarioCommand::Remove(names) => {
                 for name in *names {
                     cluster.stack.components.remove(*name);
                     cluster.stack.waves.remove(*name);
                 }
             }
-            Deed::Restore => cluster.stack = original.stack.clone(),
-            Deed::Scale(group, count) => {
+            ScenarioCommand::Reinstall => cluster.stack = original.stack.clone(),
+            ScenarioCommand::Scale(group, count) => {
                 cluster.blueprint.groups.get_mut(*group).expect("a group").count = *count;
             }
-            Deed::Rename(former, name) => {
+            ScenarioCommand::Rename(former, name) => {
                 let groups = &mut cluster.blueprint.groups;
                 let group = groups.remove(*former).expect("a group");
                 groups.insert(name.parse().expect("a name"), group);
             }
-            Deed::Want(node, want) => self.rig.project.change(|lock| pin(lock, node, *want, now)),
-            Deed::Recover(component) => self.rig.project.change(|lock| recover(lock, component, now)),
-            Deed::Lose(node) => self.rig.world.lose(node),
-            Deed::Replace(node) => self.rig.project.change(|lock| lock.state.request_replacement(node)),
-            Deed::Rotate => self.rig.project.change_keys(begin_rotation),
-            Deed::Install | Deed::Again | Deed::Destroy => {}
+            ScenarioCommand::SetAvailability(node, want) => {
+                self.rig.project.change(|lock| set_availability(lock, node, *want, now));
+            }
+            ScenarioCommand::Recover(component) => {
+                self.rig.project.change(|lock| recover(lock, component, now));
+            }
+            ScenarioCommand::Lose(node) => self.rig.world.lose(node),
+            ScenarioCommand::Replace(node) => {
+                self.rig.project.change(|lock| lock.state.request_replacement(node));
+            }
+            ScenarioCommand::Rotate => self.rig.project.change_keys(begin_rotation),
+            ScenarioCommand::Install | ScenarioCommand::Reapply | ScenarioCommand::Destroy => {}
         }
     }
 
-    /// The act with all that goes wrong in it.
-    async fn troubled(&mut self, act: &Act) {
-        self.rig.settle(place_of(&self.whole.place, act));
-        let clock_ms = act.faults.iter().find_map(|fault| match fault {
-            Fault::OwnClock(ahead) => Some(*ahead),
+    /// Runs a step with its faults, kills and concurrent CLI.
+    async fn run_with_faults(&mut self, step: &ScenarioStep) {
+        self.rig.set_settings(faulty_settings(&self.scenario.settings, step));
+        let clock_ms = step.faults.iter().find_map(|fault| match fault {
+            Fault::CliClockSkew(ahead) => Some(*ahead),
             _ => None,
         });
         let clock_ms = clock_ms.unwrap_or_default();
-        let harms = join_all(act.faults.iter().map(|fault| happens(&self.rig, fault)));
+        let injections = join_all(step.faults.iter().map(|fault| inject(&self.rig, fault)));
         let second = async {
-            let after = act.beside?;
-            pass(after).await;
-            Some(self.run(&act.deed, None, 0).await)
+            let after = step.concurrent_after_ms?;
+            sleep_ms(after).await;
+            Some(self.run(&step.command, None, 0).await)
         };
         let first = async {
             let mut runs = Vec::new();
-            pass(act.late).await;
-            for death in &act.deaths {
-                runs.push(self.run(&act.deed, Some(*death), clock_ms).await);
-                pass(PAUSE_MS).await;
+            sleep_ms(step.delay_ms).await;
+            for kill in &step.kills {
+                runs.push(self.run(&step.command, Some(*kill), clock_ms).await);
+                sleep_ms(PAUSE_MS).await;
             }
-            runs.push(self.run(&act.deed, None, clock_ms).await);
+            runs.push(self.run(&step.command, None, clock_ms).await);
             runs
         };
-        let (runs, second, _) = tokio::join!(first, second, harms);
+        let (runs, second, _) = tokio::join!(first, second, injections);
         let mut runs: Vec<Run> = runs.into_iter().chain(second).collect();
         runs.sort_by_key(|run| run.at);
         for run in runs {
-            self.judge((act, false), run);
+            self.check_run((step, false), run);
         }
     }
 
-    /// Nothing is wrong any more.
-    async fn peace(&mut self) {
-        self.rig.settle(self.whole.place.clone());
-        self.rig.project.fill_disk(false);
+    /// Clears all faults.
+    async fn clear_faults(&mut self) {
+        self.rig.set_settings(self.scenario.settings.clone());
+        self.rig.project.set_disk_full(false);
         let declared = self.rig.desired().nodes;
-        for node in self.rig.world.portrait().keys() {
-            self.rig.world.trouble(node, |trouble| *trouble = castrum_provider_sim::Trouble::default());
-            // No installer switches on what is not declared any more, and others may be no majority without it.
+        for node in self.rig.world.summary().keys() {
+            self.rig
+                .world
+                .change_faults(node, |faults| *faults = castrum_provider_sim::NodeFaults::default());
+            // Castrum does not power on undeclared nodes, and the remaining members may need this one for a
+            // majority.
             if !declared.contains_key(node) {
                 self.rig.world.restore_power(node);
             }
         }
-        // Who was to be drained while something was wrong may be late; what runs there ends meanwhile.
-        let Component { tasks, end, .. } = &self.whole.place.component;
-        pass(PAUSE_MS + u64::from(*tasks) * end.high).await;
+        // A drain may have been delayed by a fault. Give its tasks time to end.
+        let ComponentBehavior { tasks, end, .. } = &self.scenario.settings.component;
+        sleep_ms(PAUSE_MS + u64::from(*tasks) * end.high).await;
     }
 
-    pub(super) async fn run(&self, deed: &Deed, death: Option<(usize, Moment)>, clock_ms: i64) -> Run {
-        self.run_for(deed, self.rig.desired(), (death, clock_ms)).await
+    pub(super) async fn run(
+        &self,
+        command: &ScenarioCommand,
+        kill: Option<(usize, KillPoint)>,
+        clock_ms: i64,
+    ) -> Run {
+        self.run_for(command, self.rig.desired(), (kill, clock_ms)).await
     }
 
     async fn run_for(
         &self,
-        deed: &Deed,
+        command: &ScenarioCommand,
         desired: Desired,
-        (death, clock_ms): (Option<(usize, Moment)>, i64),
+        (kill, clock_ms): (Option<(usize, KillPoint)>, i64),
     ) -> Run {
-        let gate = Gate::new(&self.rig, death.or(Some((BUSIEST, Moment::Before))));
-        let (mut engine, _canceller) = gate.engine(&self.rig);
-        let heard = Heard::default();
-        let clock: Arc<dyn Clock> = Arc::new(Ahead(self.rig.world.clock(), clock_ms));
-        let listeners: Vec<Box<dyn Listener>> = vec![Box::new(gate.clone()), Box::new(heard.clone())];
-        engine.events = Events::new("hunt", Arc::clone(&clock), listeners);
+        let interceptor = Interceptor::new(&self.rig, kill.or(Some((MAX_OPERATIONS, KillPoint::Before))));
+        let (mut engine, _canceller) = interceptor.engine(&self.rig);
+        let recorder = EventRecorder::default();
+        let clock: Arc<dyn Clock> = Arc::new(SkewedClock(self.rig.world.clock(), clock_ms));
+        let listeners: Vec<Box<dyn Listener>> =
+            vec![Box::new(interceptor.clone()), Box::new(recorder.clone())];
+        engine.events = Events::new("simulation", Arc::clone(&clock), listeners);
         engine.clock = clock;
-        let command = async {
-            match deed {
-                Deed::Destroy => engine.destroy().await,
+        let run = async {
+            match command {
+                ScenarioCommand::Destroy => engine.destroy().await,
                 _ => engine.converge(desired).await.expect("rendered"),
             }
         };
-        let ended = tokio::time::timeout(LONGEST, gate.until_dead(command)).await;
+        let ended = tokio::time::timeout(MAX_RUN_TIME, interceptor.run_until_killed(run)).await;
         let ended = match ended {
-            Ok(Some(outcome)) => Ended::Here(Box::new(outcome)),
-            Ok(None) if death.is_some() => Ended::Died,
-            Ok(None) | Err(_) => Ended::Never,
+            Ok(Some(outcome)) => RunEnd::Finished(Box::new(outcome)),
+            Ok(None) if kill.is_some() => RunEnd::Killed,
+            Ok(None) | Err(_) => RunEnd::Hung,
         };
-        Run { ended, events: heard.all(), at: self.rig.world.now(), left: self.rig.world.resources().len() }
+        Run {
+            ended,
+            events: recorder.all(),
+            at: self.rig.world.now(),
+            resource_count: self.rig.world.resources().len(),
+        }
     }
 
-    /// Holds a run to what it promised, and all that happened meanwhile to the rules.
-    fn judge(&mut self, (act, quiet): (&Act, bool), Run { ended, events, at, left }: Run) {
+    /// Checks the outcome of a run, and the invariants for all events up to its end.
+    fn check_run(
+        &mut self,
+        (step, fault_free): (&ScenarioStep, bool),
+        Run { ended, events, at, resource_count }: Run,
+    ) {
         self.watch.tally.runs += 1;
-        self.take_in(act, quiet, at);
-        self.steps(&events, quiet);
-        self.diary.extend(events.iter().filter_map(told));
+        self.replay_events(step, fault_free, at);
+        self.check_steps(&events, fault_free);
+        self.log.extend(events.iter().filter_map(log_line));
         let outcome = match ended {
-            Ended::Died => {
-                self.watch.tally.deaths += 1;
-                self.diary.push("  the installer died".to_owned());
+            RunEnd::Killed => {
+                self.watch.tally.kills += 1;
+                self.log.push("  the CLI was killed".to_owned());
                 return;
             }
-            Ended::Never => return self.watch.find("every run ends", "it goes on and on"),
-            Ended::Here(outcome) => outcome,
+            RunEnd::Hung => {
+                return self
+                    .watch
+                    .violation("every run terminates", "the run exceeded its time or operation limit");
+            }
+            RunEnd::Finished(outcome) => outcome,
         };
-        let debts: Vec<String> = outcome
+        let failures: Vec<String> = outcome
             .plan
-            .debt
+            .failures
             .iter()
-            .map(|debt| format!("{} ({:?}): {}", debt.subject, debt.area, debt.reason))
+            .map(|failure| format!("{} ({:?}): {}", failure.subject, failure.area, failure.reason))
             .collect();
-        let words = format!("{:?}, debt {debts:?}", outcome.progress);
-        self.diary.push(format!("  {words}"));
+        let summary = format!("{:?}, failures {failures:?}", outcome.progress);
+        self.log.push(format!("  {summary}"));
         match outcome.progress {
             Some(Progress::Converged) => {
                 let desired = self.rig.desired();
-                let wrong = match act.deed {
-                    // A second installer may have had its last calls under way.
-                    Deed::Destroy if left > 0 && act.beside.is_none() => {
-                        Some(format!("{left} resources are left"))
+                let wrong = match step.command {
+                    // A concurrent CLI may still have had calls in flight.
+                    ScenarioCommand::Destroy if resource_count > 0 && step.concurrent_after_ms.is_none() => {
+                        Some(format!("{resource_count} resources are left"))
                     }
-                    Deed::Destroy => None,
+                    ScenarioCommand::Destroy => None,
                     _ => self
                         .watch
-                        .impaired(&desired, at, looks_late_ms(act))
-                        .map(|node| format!("{node} is not well")),
+                        .impaired_node(&desired, at, max_staleness_ms(step))
+                        .map(|node| format!("{node} is unhealthy")),
                 };
                 if let Some(wrong) = wrong {
-                    self.watch
-                        .find("what is said is so", format!("it is said that all is done, and {wrong}"));
+                    self.watch.violation(
+                        "reported convergence is real",
+                        format!("the run reported convergence, but {wrong}"),
+                    );
                 }
             }
-            Some(Progress::Partial) => self.partial(act, &outcome, words),
-            _ => self.watch.find("every run ends", words),
+            Some(Progress::Partial) => self.check_partial(step, &outcome, summary),
+            _ => self.watch.violation("every run terminates", summary),
         }
     }
 
-    /// A run that set something aside says what, and why.
-    fn partial(&mut self, act: &Act, outcome: &Outcome, words: String) {
+    /// Checks that a partial run reports its failures and has nothing left to wait for.
+    fn check_partial(&mut self, step: &ScenarioStep, outcome: &Outcome, summary: String) {
         let plan = &outcome.plan;
-        let awaited: Vec<_> = plan.blocked.iter().filter(|blocked| !blocked.by_debt).collect();
-        if plan.debt.is_empty() {
-            self.watch.find("a run says why it ended", format!("{words}; blocked {:?}", plan.blocked));
+        let awaited: Vec<_> = plan.blocked.iter().filter(|blocked| !blocked.stalled).collect();
+        if plan.failures.is_empty() {
+            self.watch.violation(
+                "partial runs report their cause",
+                format!("{summary}; blocked {:?}", plan.blocked),
+            );
         } else if !awaited.is_empty() {
-            self.watch.find("a run says why it ended", format!("{awaited:?} were still awaited; {words}"));
-        } else if plan.debt.iter().any(|debt| debt.area == Area::Safety) {
-            self.watch.find("a run says why it ended", format!("nothing was unsafe; {words}"));
-        } else if act.faults.is_empty() {
-            self.watch.find("it converges", words);
+            self.watch.violation(
+                "partial runs report their cause",
+                format!("{awaited:?} were still awaited; {summary}"),
+            );
+        } else if plan.failures.iter().any(|failure| failure.area == FailureArea::Safety) {
+            self.watch.violation(
+                "partial runs report their cause",
+                format!("unexpected safety failure; {summary}"),
+            );
+        } else if step.faults.is_empty() {
+            self.watch.violation("apply converges", summary);
         }
     }
 
-    fn steps(&mut self, events: &[Event], quiet: bool) {
-        let mut blind = false;
+    fn check_steps(&mut self, events: &[Event], fault_free: bool) {
+        let mut unobserved = false;
         let mut started: Vec<&StepId> = Vec::new();
         for event in events {
-            match &event.what {
-                What::Looked { blind: unseen, .. } => blind = *unseen > 0,
-                What::StepStarted { id, reason } => {
+            match &event.kind {
+                EventKind::Refreshed { unobserved: unobserved_count, .. } => {
+                    unobserved = *unobserved_count > 0;
+                }
+                EventKind::StepStarted { id, reason } => {
                     started.push(id);
-                    self.watch.tally.recalls += u64::from(matches!(reason, StepReason::BatchRollback { .. }));
+                    self.watch.tally.batch_rollbacks +=
+                        u64::from(matches!(reason, StepReason::BatchRollback { .. }));
                     let again = started.iter().filter(|other| **other == id).count();
-                    if blind && matches!(id, StepId::Ensure { .. } | StepId::Remove { .. }) {
-                        self.watch.find("what is not seen is not planned against", id.to_string());
-                    } else if quiet && again > REPEATED && !is_kept_by_its_kind(id) {
-                        self.watch.find("nothing is done again and again", id.to_string());
+                    if unobserved && matches!(id, StepId::Ensure { .. } | StepId::Remove { .. }) {
+                        self.watch.violation("unobserved sites are not changed", id.to_string());
+                    } else if fault_free && again > MAX_STEP_STARTS && !may_need_retries(id) {
+                        self.watch.violation("steps do not repeat endlessly", id.to_string());
                     }
                 }
-                What::StepFailed { id, message, .. } if quiet && !is_kept_by_its_kind(id) => {
-                    self.watch.find("nothing fails where nothing is wrong", format!("{id}: {message}"));
+                EventKind::StepFailed { id, message, .. } if fault_free && !may_need_retries(id) => {
+                    self.watch.violation("no failure without a fault", format!("{id}: {message}"));
                 }
                 _ => {}
             }
         }
     }
 
-    /// Takes in what happened since it was last called, until `until`, in its order.
-    fn take_in(&mut self, act: &Act, quiet: bool, until: Timestamp) {
-        let (happenings, desired) = (self.rig.world.happenings(), self.rig.desired());
-        let (charters, stages) = (self.rig.project.charters(), self.rig.project.stages());
-        let hands = 1 + usize::from(act.beside.is_some());
-        let dies = !act.deaths.is_empty();
-        let late_ms = looks_late_ms(act);
-        let ground = Ground { desired: &desired, hands, quiet, dies, late_ms, deed: &act.deed };
-        let (watch, seen) = (&mut self.watch, &mut self.seen);
-        let written = |seen: &mut Seen, watch: &mut Watch, until: Timestamp| {
-            while let Some((_, component, charter)) =
-                charters.get(seen.charters).filter(|(at, ..)| *at <= until)
+    /// Feeds the new events up to `until` to the checker, in order.
+    fn replay_events(&mut self, step: &ScenarioStep, fault_free: bool, until: Timestamp) {
+        let (events, desired) = (self.rig.world.events(), self.rig.desired());
+        let (member_lists, stages) = (self.rig.project.member_lists(), self.rig.project.stages());
+        let cli_count = 1 + usize::from(step.concurrent_after_ms.is_some());
+        let has_kills = !step.kills.is_empty();
+        let stale_ms = max_staleness_ms(step);
+        let context = StepContext {
+            desired: &desired,
+            cli_count,
+            fault_free,
+            has_kills,
+            stale_ms,
+            command: &step.command,
+        };
+        let (checker, cursor) = (&mut self.watch, &mut self.cursor);
+        let replay_writes = |cursor: &mut HistoryCursor, checker: &mut InvariantChecker, until: Timestamp| {
+            while let Some((_, component, member_list)) =
+                member_lists.get(cursor.member_lists).filter(|(at, ..)| *at <= until)
             {
-                watch.chartered(&ground, component, charter);
-                seen.charters += 1;
+                checker.on_member_list(&context, component, member_list);
+                cursor.member_lists += 1;
             }
-            while let Some((_, keys)) = stages.get(seen.stages).filter(|(at, _)| *at <= until) {
-                watch.turned(&ground, keys);
-                seen.stages += 1;
+            while let Some((_, keys)) = stages.get(cursor.stages).filter(|(at, _)| *at <= until) {
+                checker.on_rotation_stage(&context, keys);
+                cursor.stages += 1;
             }
         };
-        while let Some(happening) = happenings.get(seen.happenings).filter(|happening| happening.at <= until)
-        {
-            written(seen, watch, happening.at);
-            watch.happened(&ground, happening);
-            seen.happenings += 1;
+        while let Some(event) = events.get(cursor.happenings).filter(|event| event.at <= until) {
+            replay_writes(cursor, checker, event.at);
+            checker.on_event(&context, event);
+            cursor.happenings += 1;
         }
-        written(seen, watch, until);
+        replay_writes(cursor, checker, until);
     }
 }
 
-/// Pins what somebody wants of a node.
-fn pin(lock: &mut Lock, node: &NodeName, want: Availability, since: Timestamp) {
+/// Records the desired availability of a node in the lock file.
+fn set_availability(lock: &mut Lock, node: &NodeName, want: Availability, since: Timestamp) {
     if want.is_active() {
         lock.state.apply(StateChange::Uncordon(node.clone()));
     } else {
-        let pinned = PinnedAvailability { want, since, reason: None, patience_seconds: None, force: false };
+        let pinned =
+            PinnedAvailability { desired: want, since, reason: None, timeout_seconds: None, force: false };
         lock.state.apply(StateChange::Cordon { node: node.clone(), cordon: pinned });
     }
 }
@@ -407,58 +461,61 @@ fn recover(lock: &mut Lock, component: &str, now: Timestamp) {
     lock.state.begin_restore(&component.parse().expect("a name"), restore, component == "pool");
 }
 
-/// How old what a look shows may be at the most; nothing is seen at all for longer.
-fn looks_late_ms(act: &Act) -> u64 {
-    let late = act.faults.iter().map(|fault| match fault {
+/// The maximum age of an observation during `step`. Effectively unlimited if observations can fail.
+fn max_staleness_ms(step: &ScenarioStep) -> u64 {
+    let late = step.faults.iter().map(|fault| match fault {
         Fault::Stale(millis) => *millis,
-        Fault::Blind(_) => u64::MAX / 2,
+        Fault::ObserveFails(_) => u64::MAX / 2,
         _ => 0,
     });
     late.max().unwrap_or(0)
 }
 
-/// Whether it is of the kinds whose things use others of their own kind: which those are, only their place can tell.
-fn is_kept_by_its_kind(step: &StepId) -> bool {
+/// Whether the step removes a resource that others of its kind may use. Only the provider knows those
+/// dependencies, so the removal may fail and be retried.
+fn may_need_retries(step: &StepId) -> bool {
     let kinds = [ResourceKind::Firewall, ResourceKind::Subnet, ResourceKind::Address];
     matches!(step, StepId::Remove { path } if kinds.contains(&path.kind))
 }
 
-/// What of an event is worth telling; indented, so that it can be left out.
-fn told(event: &Event) -> Option<String> {
-    let what = match &event.what {
-        What::Looked { resources, heard, blind } => {
-            format!("looked: {resources}, {heard} heard, {blind} blind")
+/// Formats an event as a log line, indented so that it can be filtered out.
+fn log_line(event: &Event) -> Option<String> {
+    let text = match &event.kind {
+        EventKind::Refreshed { resources, reachable, unobserved } => {
+            format!("observed: {resources} resources, {reachable} nodes reachable, {unobserved} unobserved")
         }
-        What::StepStarted { id, reason } => format!("{id}: {reason}"),
-        What::StepDone { id, outcome } => format!("{id} done: {outcome}"),
-        What::StepFailed { id, message, .. } => format!("{id} failed: {message}"),
-        What::SetAside { debt } => format!("set aside {}: {}", debt.subject, debt.reason),
-        What::Waiting { blocked } => {
-            let hopeful = blocked.iter().filter(|blocked| !blocked.by_debt);
-            let hopeful: Vec<_> = hopeful.map(|b| format!("{} for {}", b.subject, b.waits_for)).collect();
-            format!("waiting: {hopeful:?}")
+        EventKind::StepStarted { id, reason } => format!("{id}: {reason}"),
+        EventKind::StepDone { id, outcome } => format!("{id} done: {outcome}"),
+        EventKind::StepFailed { id, message, .. } => format!("{id} failed: {message}"),
+        EventKind::MarkedFailed { failure } => {
+            format!("marked {} as failed: {}", failure.subject, failure.reason)
+        }
+        EventKind::Waiting { blocked } => {
+            let awaited = blocked.iter().filter(|blocked| !blocked.stalled);
+            let awaited: Vec<_> = awaited.map(|b| format!("{} for {}", b.subject, b.waits_for)).collect();
+            format!("waiting: {awaited:?}")
         }
         _ => return None,
     };
-    Some(format!("    {} {what}", event.at.0))
+    Some(format!("    {} {text}", event.at.0))
 }
 
 pub(super) fn started(event: &Event) -> Option<&StepId> {
-    match &event.what {
-        What::StepStarted { id, .. } => Some(id),
+    match &event.kind {
+        EventKind::StepStarted { id, .. } => Some(id),
         _ => None,
     }
 }
 
-pub(super) async fn pass(millis: u64) {
+pub(super) async fn sleep_ms(millis: u64) {
     tokio::time::sleep(Duration::from_millis(millis)).await;
 }
 
-/// A clock that is ahead of another by so many milliseconds.
-struct Ahead(Arc<dyn Clock>, i64);
+/// A clock that is offset from another by a number of milliseconds.
+struct SkewedClock(Arc<dyn Clock>, i64);
 
 #[async_trait]
-impl Clock for Ahead {
+impl Clock for SkewedClock {
     fn now(&self) -> Timestamp {
         Timestamp(self.0.now().0.saturating_add_signed(self.1))
     }

@@ -1,413 +1,432 @@
-//! A life as it is drawn from its seed: a cluster, its acts, and what goes wrong in each.
+//! Generates a scenario from a seed: a cluster, a sequence of steps, and the faults of each step.
 
 use castrum_config::blueprint::Limits;
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, NodeName, Role};
-use castrum_provider_sim::{Component, Latencies, Range, Settings};
+use castrum_provider_sim::{ComponentBehavior, Latencies, Range, Settings};
 
-use super::rng::Chance;
+use super::rng::SeededRng;
 use crate::cluster::Cluster;
-use crate::interceptor::Moment;
+use crate::interceptor::KillPoint;
 
-/// A whole life.
+/// The lifecycle of one cluster, from install to destroy.
 #[derive(Debug, Clone)]
-pub struct Script {
-    /// What it was drawn from.
+pub struct Scenario {
+    /// The seed that generated the scenario.
     pub seed: u64,
-    /// The cluster as it is made at first.
+    /// The initial cluster.
     pub cluster: Cluster,
-    /// The place while nothing is wrong with it.
-    pub place: Settings,
-    /// What is done with it, one after the other; the last is its end.
-    pub acts: Vec<Act>,
+    /// The provider settings without faults.
+    pub settings: Settings,
+    /// The steps, in order. The last one destroys the cluster.
+    pub steps: Vec<ScenarioStep>,
 }
 
-/// One command, and what goes wrong meanwhile.
+/// One command and the faults injected while it runs.
 #[derive(Debug, Clone)]
-pub struct Act {
-    /// What it is about.
-    pub deed: Deed,
-    /// Where the installer dies: it is started again each time, and the last one lives.
-    pub deaths: Vec<(usize, Moment)>,
-    /// After how many milliseconds a second installer does the same.
-    pub beside: Option<u64>,
-    /// What goes wrong.
+pub struct ScenarioStep {
+    /// The command to run.
+    pub command: ScenarioCommand,
+    /// Where the CLI is killed. It is restarted after each kill, and the last run completes.
+    pub kills: Vec<(usize, KillPoint)>,
+    /// The delay in milliseconds after which a second CLI runs the same command.
+    pub concurrent_after_ms: Option<u64>,
+    /// The injected faults.
     pub faults: Vec<Fault>,
-    /// So many milliseconds after that begins, the command is given.
-    pub late: u64,
+    /// The delay in milliseconds between the start of the step and the command.
+    pub delay_ms: u64,
 }
 
-/// What is done with a cluster.
+/// A change that the operator makes to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Deed {
-    /// It is made.
+pub enum ScenarioCommand {
+    /// Creates the cluster.
     Install,
-    /// A component gets another value of a setting.
+    /// Changes a setting of a component.
     Configure(&'static str, &'static str, u32),
-    /// A component gets another bundle.
+    /// Changes the bundle of a component.
     Upgrade(&'static str),
-    /// Components are taken out of the stack.
+    /// Removes components from the stack.
     Remove(&'static [&'static str]),
-    /// Those that were taken out are put back.
-    Restore,
-    /// A group gets another size.
+    /// Adds the removed components back.
+    Reinstall,
+    /// Resizes a group.
     Scale(&'static str, u32),
-    /// A group gets another name, and with that other nodes.
+    /// Renames a group, which replaces its nodes.
     Rename(&'static str, &'static str),
-    /// A node is to take workload, or none.
-    Want(NodeName, Availability),
-    /// What is in a backup takes the place of what a component has.
+    /// Cordons, drains or uncordons a node.
+    SetAvailability(NodeName, Availability),
+    /// Restores a component from a backup.
     Recover(&'static str),
-    /// A machine is lost for good, and another is made.
+    /// Loses a machine permanently, so that `apply` re-creates it.
     Lose(NodeName),
-    /// The machine of a node is replaced by another.
+    /// Replaces the machine of a node.
     Replace(NodeName),
-    /// Other keys take the place of those that there are.
+    /// Rotates the keys.
     Rotate,
-    /// Nothing is new.
-    Again,
-    /// It is removed.
+    /// Applies without a change.
+    Reapply,
+    /// Destroys the cluster.
     Destroy,
 }
 
-/// Something that goes wrong. Times are milliseconds from the beginning of the act.
+/// An injected fault. Times are in milliseconds from the start of the step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Fault {
-    /// Calls of the place fail with these probabilities, before their effect or after it.
-    Calls(f64, f64),
-    /// No call about one node's machine works.
-    Dead(NodeName),
-    /// Looks show the past, up to so many milliseconds.
+    /// Provider calls fail with these probabilities, before and after their effect.
+    FlakyCalls(f64, f64),
+    /// All provider calls for one node's machine fail.
+    MachineCallsFail(NodeName),
+    /// Observations are stale by up to this many milliseconds.
     Stale(u64),
-    /// Looks see nothing with this probability.
-    Blind(f64),
-    /// The installer can write nothing, from the first to the second.
-    OwnDisk(u64, u64),
-    /// The installer's clock is ahead by so many milliseconds.
-    OwnClock(i64),
-    /// A node is not well with this level of its runtime, as all others are.
-    Odd(NodeName, u32),
-    /// Something happens to a node.
-    Node(NodeName, u64, Harm),
+    /// Observations fail with this probability.
+    ObserveFails(f64),
+    /// The CLI's disk is full between these two times.
+    CliDiskFull(u64, u64),
+    /// The CLI's clock is ahead by this many milliseconds.
+    CliClockSkew(i64),
+    /// This value of the runtime's `level` setting breaks one node only.
+    BreaksOneNode(NodeName, u32),
+    /// A fault hits a node at the given time.
+    Node(NodeName, u64, InjectedNodeFault),
 }
 
-/// What happens to a node.
+/// A fault on one node. Durations are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Harm {
-    /// Its power is cut.
+pub enum InjectedNodeFault {
+    /// The power is cut.
     Off,
-    /// Its machine is lost; that of a master only where it is missed by no majority.
+    /// The machine is lost. A master is lost only if a majority remains.
     Lost,
-    /// It hangs for so long.
+    /// The node hangs for this duration.
     Hangs(u64),
-    /// Its agent is killed.
+    /// The agent is killed.
     Killed,
-    /// A component's process ends.
+    /// A component's process crashes.
     Crashes(ComponentName),
-    /// Nobody reaches it, it reaches nobody, or both, for so long.
-    Cut(bool, bool, u64),
-    /// Its disk is full for so long.
+    /// Inbound traffic, outbound traffic or both are blocked for this duration.
+    Partition(bool, bool, u64),
+    /// The disk is full for this duration.
     DiskFull(u64),
-    /// It serves wrong bytes and old manifests for so long.
-    Lies(u64),
-    /// Its clock is ahead by so many milliseconds, to the end of the act.
+    /// The master serves corrupt blobs and old manifests for this duration.
+    ServesBadData(u64),
+    /// The clock is ahead by this many milliseconds until the step ends.
     Clock(i64),
 }
 
-/// Ten minutes, which is more than anything here is waited for.
-const OFF_BY_MS: i64 = 600_000;
+/// Ten minutes, which exceeds every timeout in a scenario.
+const CLOCK_SKEW_MS: i64 = 600_000;
 
-impl Script {
-    /// Draws the life of `seed`.
-    pub fn draw(seed: u64) -> Self {
-        let mut chance = Chance::new(seed);
-        let (masters, agents) = (chance.pick(&[1, 3, 3, 3, 3, 5]), chance.count(1, 4));
-        // Where there are more public agents, some may go at once.
-        let (edges, public_minimum) = match seed % 5 {
-            3 => (chance.count(3, 5), Some(1)),
-            _ => (chance.count(0, 2), None),
+impl Scenario {
+    /// Generates the scenario for `seed`.
+    pub fn generate(seed: u64) -> Self {
+        let mut rng = SeededRng::new(seed);
+        let (masters, agents) = (rng.pick(&[1, 3, 3, 3, 3, 5]), rng.count(1, 4));
+        // With more public agents, several may be down at once.
+        let (edges, min_available) = match seed % 5 {
+            3 => (rng.count(3, 5), Some(1)),
+            _ => (rng.count(0, 2), None),
         };
         let limits = Limits {
-            public_minimum,
-            boot_seconds: chance.count(60, 180),
-            settle_seconds: chance.count(30, 120),
-            silence_seconds: chance.count(15, 40),
-            agents_at_once: chance.count(1, 3),
+            min_available,
+            boot_seconds: rng.count(60, 180),
+            ready_seconds: rng.count(30, 120),
+            heartbeat_seconds: rng.count(15, 40),
+            max_unavailable: rng.count(1, 3),
             // The first draw is unused. Removing it would change the scenario of every regression seed.
-            canary_seconds: (chance.count(1, 2), chance.count(0, 10)).1,
+            min_ready_seconds: (rng.count(1, 2), rng.count(0, 10)).1,
             ..Limits::default()
         };
-        let mut cluster = Cluster::new(crate::stack::reading())
+        let mut cluster = Cluster::new(crate::stack::stack_with_certificates())
             .group("masters", Role::Master, masters)
             .group("agents", Role::Agent, agents);
         if edges > 0 {
             cluster = cluster.group("edges", Role::PublicAgent, edges);
         }
-        if chance.percent(25) {
+        if rng.percent(25) {
             cluster = cluster.cloud();
         }
-        let cluster = cluster.limits(|of| *of = limits);
-        let mut place = place(seed, &mut chance);
-        let tended = seed % 7 == 6;
-        if tended {
-            (place.component.tasks, place.component.end) = (chance.count(0, 5), Range::between(0, 30_000));
+        let cluster = cluster.limits(|current| *current = limits);
+        let mut settings = random_settings(seed, &mut rng);
+        let maintenance = seed % 7 == 6;
+        if maintenance {
+            (settings.component.tasks, settings.component.end) = (rng.count(0, 5), Range::between(0, 30_000));
         }
-        let mut shape = Shape {
+        let mut shape = ClusterShape {
             masters,
             most_masters: masters,
             fewest_masters: masters,
             agents,
             edges,
             removed: false,
-            tended,
+            maintenance,
             names: ["masters", "agents"],
             former: ["masters", "agents"],
         };
-        // By a chance of its own, so that the seeds that tests name stay the lives that they were.
-        let mut aside = Chance::new(!seed);
-        let mut acts = vec![shape.act(Deed::Install, &mut chance)];
-        for _ in 0..chance.between(1, 5) {
+        // A separate generator keeps the scenarios of the regression seeds unchanged.
+        let mut extra_rng = SeededRng::new(!seed);
+        let mut steps = vec![shape.random_step(ScenarioCommand::Install, &mut rng)];
+        for _ in 0..rng.between(1, 5) {
             (shape.most_masters, shape.fewest_masters) = (shape.masters, shape.masters);
             shape.former = shape.names;
-            let deed = shape.deed(&mut chance);
-            let mut act = shape.act(deed, &mut chance);
-            act.faults.extend(shape.oddity(&act.deed, &mut aside));
-            acts.push(act);
+            let command = shape.random_command(&mut rng);
+            let mut step = shape.random_step(command, &mut rng);
+            step.faults.extend(shape.breaking_change_fault(&step.command, &mut extra_rng));
+            steps.push(step);
         }
-        acts.push(shape.act(Deed::Destroy, &mut chance));
-        Self { seed, cluster, place, acts }
+        steps.push(shape.random_step(ScenarioCommand::Destroy, &mut rng));
+        Self { seed, cluster, settings, steps }
     }
 }
 
-/// The names that the group of the masters has in its life, and that of the agents.
-const HEADS: [&str; 2] = ["masters", "heads"];
-const HANDS: [&str; 2] = ["agents", "hands"];
+/// The two names that the master group alternates between. `AGENT_GROUPS` is the same for agents.
+const MASTER_GROUPS: [&str; 2] = ["masters", "heads"];
+const AGENT_GROUPS: [&str; 2] = ["agents", "hands"];
 
-impl Deed {
-    /// Whether other nodes are to be masters than before.
+impl ScenarioCommand {
+    /// Whether the command changes the set of masters.
     fn changes_masters(&self) -> bool {
-        matches!(self, Self::Scale(group, _) | Self::Rename(group, _) if HEADS.contains(group))
+        matches!(self, Self::Scale(group, _) | Self::Rename(group, _) if MASTER_GROUPS.contains(group))
     }
 }
 
-impl Act {
-    /// Whether members come or go in it: two installers at once refuse each other then.
+impl ScenarioStep {
+    /// Whether the step changes the membership. Two concurrent CLIs would reject each other's changes.
     fn changes_members(&self) -> bool {
-        self.deed.changes_masters() || self.loses_master()
+        self.command.changes_masters() || self.loses_master()
     }
 
     fn loses_master(&self) -> bool {
-        let is_master = |node: &NodeName| HEADS.iter().any(|group| node.as_str().starts_with(group));
-        let lost = |fault: &Fault| matches!(fault, Fault::Node(node, _, Harm::Lost) if is_master(node));
-        matches!(&self.deed, Deed::Lose(node) if is_master(node)) || self.faults.iter().any(lost)
+        let is_master = |node: &NodeName| MASTER_GROUPS.iter().any(|group| node.as_str().starts_with(group));
+        let lost =
+            |fault: &Fault| matches!(fault, Fault::Node(node, _, InjectedNodeFault::Lost) if is_master(node));
+        matches!(&self.command, ScenarioCommand::Lose(node) if is_master(node))
+            || self.faults.iter().any(lost)
     }
 }
 
-fn place(seed: u64, chance: &mut Chance) -> Settings {
-    let mut place = Settings { seed, ..Settings::default() };
-    match chance.below(4) {
+fn random_settings(seed: u64, rng: &mut SeededRng) -> Settings {
+    let mut settings = Settings { seed, ..Settings::default() };
+    match rng.below(4) {
         0 => return Settings { seed, ..Settings::instant() },
-        1 => place.component = Component { check: Range::between(500, 8_000), ..Component::default() },
+        1 => {
+            settings.component =
+                ComponentBehavior { check: Range::between(500, 8_000), ..ComponentBehavior::default() }
+        }
         2 => {
             let (publish, deliver) = (Range::between(20, 400), Range::between(5, 900));
-            place.latency = Latencies { publish, deliver, report: deliver, ..Latencies::default() };
+            settings.latency = Latencies { publish, deliver, report: deliver, ..Latencies::default() };
         }
         _ => {}
     }
-    place
+    settings
 }
 
-/// What is declared, as far as draws depend on it.
-struct Shape {
+/// The state of the declared cluster that scenario generation depends on.
+struct ClusterShape {
     masters: u32,
-    /// How many there are at the most and at the least while their number changes.
+    /// The highest and lowest number of masters during the current step.
     most_masters: u32,
     fewest_masters: u32,
     agents: u32,
     edges: u32,
     removed: bool,
-    /// Whether somebody also says which nodes take workload, and gives groups other names.
-    tended: bool,
-    /// What the groups of masters and agents are called, and what they were before the present act.
+    /// Whether the scenario includes cordons, drains, restores and group renames.
+    maintenance: bool,
+    /// The names of the master and agent groups, now and before the current step.
     names: [&'static str; 2],
     former: [&'static str; 2],
 }
 
-impl Shape {
-    fn deed(&mut self, chance: &mut Chance) -> Deed {
-        match chance.below(10) {
+impl ClusterShape {
+    fn random_command(&mut self, rng: &mut SeededRng) -> ScenarioCommand {
+        match rng.below(10) {
             0 | 1 => {
                 let others: &[u32] = match self.masters {
                     3 => &[1, 5, 5],
                     _ => &[3],
                 };
-                let count = chance.pick(others);
+                let count = rng.pick(others);
                 self.most_masters = self.masters.max(count);
                 self.fewest_masters = self.masters.min(count);
                 self.masters = count;
-                Deed::Scale(self.names[0], count)
+                ScenarioCommand::Scale(self.names[0], count)
             }
             2 => {
-                let (worker, master) = (self.worker(chance), self.master(chance));
+                let (worker, master) = (self.worker(rng), self.master(rng));
                 let lost = if self.masters < 3 { worker.clone() } else { master };
-                chance.pick(&[Deed::Replace(worker), Deed::Lose(lost)])
+                rng.pick(&[ScenarioCommand::Replace(worker), ScenarioCommand::Lose(lost)])
             }
-            3 => Deed::Rotate,
-            _ => self.usual_deed(chance),
+            3 => ScenarioCommand::Rotate,
+            _ => self.common_command(rng),
         }
     }
 
-    fn usual_deed(&mut self, chance: &mut Chance) -> Deed {
-        match chance.below(10) {
+    fn common_command(&mut self, rng: &mut SeededRng) -> ScenarioCommand {
+        match rng.below(10) {
             0..=2 => {
                 let (component, setting) =
-                    chance.pick(&[("runtime", "level"), ("runtime", "level"), ("store", "quota")]);
-                Deed::Configure(component, setting, chance.count(100, 999))
+                    rng.pick(&[("runtime", "level"), ("runtime", "level"), ("store", "quota")]);
+                ScenarioCommand::Configure(component, setting, rng.count(100, 999))
             }
-            3 => Deed::Upgrade(chance.pick(&["store", "runtime", "engine", "gauge"])),
+            3 => ScenarioCommand::Upgrade(rng.pick(&["store", "runtime", "engine", "gauge"])),
             4 if self.removed => {
                 self.removed = false;
-                Deed::Restore
+                ScenarioCommand::Reinstall
             }
             4 => {
                 self.removed = true;
                 let panel: &[&str] = &["panel"];
-                Deed::Remove(chance.pick(&[panel, &["panel", "gauge"], &["edge"]]))
+                ScenarioCommand::Remove(rng.pick(&[panel, &["panel", "gauge"], &["edge"]]))
             }
             5 | 6 => {
-                self.agents = chance.count(1, 5);
-                Deed::Scale(self.names[1], self.agents)
+                self.agents = rng.count(1, 5);
+                ScenarioCommand::Scale(self.names[1], self.agents)
             }
-            7 => Deed::Lose(self.worker(chance)),
-            _ if self.tended => self.tending(chance),
-            _ => Deed::Again,
+            7 => ScenarioCommand::Lose(self.worker(rng)),
+            _ if self.maintenance => self.maintenance_command(rng),
+            _ => ScenarioCommand::Reapply,
         }
     }
 
-    fn tending(&mut self, chance: &mut Chance) -> Deed {
-        if chance.percent(60) {
+    fn maintenance_command(&mut self, rng: &mut SeededRng) -> ScenarioCommand {
+        if rng.percent(60) {
             let wants = [Availability::Drained, Availability::Cordoned, Availability::Active];
-            return Deed::Want(self.worker(chance), chance.pick(&wants));
+            return ScenarioCommand::SetAvailability(self.worker(rng), rng.pick(&wants));
         }
-        if chance.percent(40) {
-            return Deed::Recover(chance.pick(&["store", "pool"]));
+        if rng.percent(40) {
+            return ScenarioCommand::Recover(rng.pick(&["store", "pool"]));
         }
-        let (group, names) = chance.pick(&[(0, HEADS), (1, HANDS)]);
+        let (group, names) = rng.pick(&[(0, MASTER_GROUPS), (1, AGENT_GROUPS)]);
         let former = self.names[group];
         self.names[group] = if former == names[0] { names[1] } else { names[0] };
-        Deed::Rename(former, self.names[group])
+        ScenarioCommand::Rename(former, self.names[group])
     }
 
-    /// What a group is called, or was a moment ago.
-    fn called(&self, group: usize, chance: &mut Chance) -> &'static str {
+    /// The current or, at random, the previous name of a group.
+    fn group_name(&self, group: usize, rng: &mut SeededRng) -> &'static str {
         let (name, former) = (self.names[group], self.former[group]);
-        if name != former && chance.percent(50) { former } else { name }
+        if name != former && rng.percent(50) { former } else { name }
     }
 
-    fn worker(&self, chance: &mut Chance) -> NodeName {
-        if self.edges > 0 && chance.percent(30) {
-            return named("edges", chance.count(1, self.edges));
+    fn worker(&self, rng: &mut SeededRng) -> NodeName {
+        if self.edges > 0 && rng.percent(30) {
+            return named("edges", rng.count(1, self.edges));
         }
-        named(self.called(1, chance), chance.count(1, self.agents))
+        named(self.group_name(1, rng), rng.count(1, self.agents))
     }
 
-    fn node(&self, chance: &mut Chance) -> NodeName {
-        if chance.percent(50) { self.master(chance) } else { self.worker(chance) }
+    fn node(&self, rng: &mut SeededRng) -> NodeName {
+        if rng.percent(50) { self.master(rng) } else { self.worker(rng) }
     }
 
-    fn master(&self, chance: &mut Chance) -> NodeName {
-        named(self.called(0, chance), chance.count(1, self.most_masters))
+    fn master(&self, rng: &mut SeededRng) -> NodeName {
+        named(self.group_name(0, rng), rng.count(1, self.most_masters))
     }
 
-    /// What goes wrong in an act; in a third of them nothing does.
-    fn act(&self, deed: Deed, chance: &mut Chance) -> Act {
-        let mut act = Act { deed, deaths: Vec::new(), beside: None, faults: Vec::new(), late: 0 };
-        if chance.percent(33) {
-            return act;
+    /// Generates the faults for a command. A third of the steps have none.
+    fn random_step(&self, command: ScenarioCommand, rng: &mut SeededRng) -> ScenarioStep {
+        let mut step = ScenarioStep {
+            command,
+            kills: Vec::new(),
+            concurrent_after_ms: None,
+            faults: Vec::new(),
+            delay_ms: 0,
+        };
+        if rng.percent(33) {
+            return step;
         }
-        if chance.percent(25) {
-            act.late = chance.between(1_000, 120_000);
+        if rng.percent(25) {
+            step.delay_ms = rng.between(1_000, 120_000);
         }
-        // What is being changed anyway is lost more often than by chance alone.
-        if act.deed.changes_masters() && self.can_lose(&act) && chance.percent(25) {
-            act.faults.push(Fault::Node(self.master(chance), chance.below(40_000), Harm::Lost));
+        // Make the loss of a master more likely while the masters are changing.
+        if step.command.changes_masters() && self.can_lose(&step) && rng.percent(25) {
+            step.faults.push(Fault::Node(self.master(rng), rng.below(40_000), InjectedNodeFault::Lost));
         }
-        for _ in 0..chance.between(1, 3) {
-            match chance.below(10) {
+        for _ in 0..rng.between(1, 3) {
+            match rng.below(10) {
                 0 | 1 => {
-                    let moment = chance.pick(&[Moment::Before, Moment::Effect, Moment::Answer]);
-                    act.deaths.push((usize::try_from(chance.below(140)).expect("small"), moment));
+                    let point =
+                        rng.pick(&[KillPoint::Before, KillPoint::AfterEffect, KillPoint::AfterResponse]);
+                    step.kills.push((usize::try_from(rng.below(140)).expect("small"), point));
                 }
-                // The keyring has one writer, who holds the state.
-                2 if !act.changes_members() && act.deed != Deed::Rotate => {
-                    act.beside = Some(chance.below(20_000));
+                // The keyring has a single writer: the CLI that holds the lease.
+                2 if !step.changes_members() && step.command != ScenarioCommand::Rotate => {
+                    step.concurrent_after_ms = Some(rng.below(20_000));
                 }
                 2 => {}
                 3 => {
-                    let probability = |chance: &mut Chance| f64::from(chance.count(0, 40)) / 100.0;
-                    let calls = Fault::Calls(probability(chance), probability(chance));
-                    let gone = Fault::Dead(self.worker(chance));
-                    act.faults.push(chance.pick(&[calls.clone(), calls, gone]));
+                    let probability = |rng: &mut SeededRng| f64::from(rng.count(0, 40)) / 100.0;
+                    let calls = Fault::FlakyCalls(probability(rng), probability(rng));
+                    let gone = Fault::MachineCallsFail(self.worker(rng));
+                    step.faults.push(rng.pick(&[calls.clone(), calls, gone]));
                 }
-                4 => act.faults.push(chance.pick(&[
+                4 => step.faults.push(rng.pick(&[
                     Fault::Stale(60_000),
                     Fault::Stale(5_000),
-                    Fault::Blind(0.5),
-                    Fault::Blind(1.0),
+                    Fault::ObserveFails(0.5),
+                    Fault::ObserveFails(1.0),
                 ])),
                 5 => {
-                    let begin = chance.below(60_000);
-                    act.faults.push(chance.pick(&[
-                        Fault::OwnDisk(begin, begin + 30_000),
-                        Fault::OwnClock(OFF_BY_MS),
-                        Fault::OwnClock(-OFF_BY_MS),
+                    let begin = rng.below(60_000);
+                    step.faults.push(rng.pick(&[
+                        Fault::CliDiskFull(begin, begin + 30_000),
+                        Fault::CliClockSkew(CLOCK_SKEW_MS),
+                        Fault::CliClockSkew(-CLOCK_SKEW_MS),
                     ]));
                 }
                 _ => {
-                    let spare = self.can_lose(&act);
-                    let fault = self.harm(spare, chance);
-                    act.faults.push(fault);
+                    let spare = self.can_lose(&step);
+                    let fault = self.node_fault(spare, rng);
+                    step.faults.push(fault);
                 }
             }
         }
-        act
+        step
     }
 
-    /// An agent that is not well with what a deed brings.
-    fn oddity(&self, deed: &Deed, chance: &mut Chance) -> Option<Fault> {
-        let Deed::Configure("runtime", _, level) = deed else { return None };
-        chance.percent(50).then(|| Fault::Odd(self.worker(chance), *level))
+    /// At random, makes a runtime configuration change break one agent.
+    fn breaking_change_fault(&self, command: &ScenarioCommand, rng: &mut SeededRng) -> Option<Fault> {
+        let ScenarioCommand::Configure("runtime", _, level) = command else { return None };
+        rng.percent(50).then(|| Fault::BreaksOneNode(self.worker(rng), *level))
     }
 
-    /// Whether one more master can be lost for good in an act, and the others go on.
-    fn can_lose(&self, act: &Act) -> bool {
-        let is_one_more = act.loses_master();
-        self.fewest_masters >= 3 && !is_one_more && act.beside.is_none() && act.deed != Deed::Install
+    /// Whether the cluster survives the permanent loss of a master during `step`.
+    fn can_lose(&self, step: &ScenarioStep) -> bool {
+        let is_one_more = step.loses_master();
+        self.fewest_masters >= 3
+            && !is_one_more
+            && step.concurrent_after_ms.is_none()
+            && step.command != ScenarioCommand::Install
     }
 
-    /// Something that happens to a node; a master may be lost where there is one to spare.
-    fn harm(&self, spare: bool, chance: &mut Chance) -> Fault {
-        let (mut node, at) = (self.node(chance), chance.pick(&[40, 3, 8]) * chance.between(0, 1_000));
-        let long = chance.between(60_000, 400_000);
-        let lasts = chance.pick(&[long, 5_000, 20_000]);
-        let (component, ways) = (chance.pick(&["store", "runtime", "engine", "gauge"]), chance.below(3));
-        let harm = match chance.below(10) {
-            0 | 1 => Harm::Off,
-            9 => Harm::Lost,
-            2 | 3 => Harm::Hangs(lasts),
-            4 => Harm::Killed,
-            5 => Harm::Crashes(component.parse().expect("a name")),
-            6 => Harm::Cut(ways != 0, ways != 1, lasts),
-            7 => chance.pick(&[Harm::DiskFull(lasts), Harm::Clock(OFF_BY_MS), Harm::Clock(-OFF_BY_MS)]),
-            _ => Harm::Lies(lasts),
+    /// Generates a node fault. A master can be lost only if `spare` is set.
+    fn node_fault(&self, spare: bool, rng: &mut SeededRng) -> Fault {
+        let (mut node, at) = (self.node(rng), rng.pick(&[40, 3, 8]) * rng.between(0, 1_000));
+        let long = rng.between(60_000, 400_000);
+        let duration_ms = rng.pick(&[long, 5_000, 20_000]);
+        let (component, ways) = (rng.pick(&["store", "runtime", "engine", "gauge"]), rng.below(3));
+        let fault = match rng.below(10) {
+            0 | 1 => InjectedNodeFault::Off,
+            9 => InjectedNodeFault::Lost,
+            2 | 3 => InjectedNodeFault::Hangs(duration_ms),
+            4 => InjectedNodeFault::Killed,
+            5 => InjectedNodeFault::Crashes(component.parse().expect("a name")),
+            6 => InjectedNodeFault::Partition(ways != 0, ways != 1, duration_ms),
+            7 => rng.pick(&[
+                InjectedNodeFault::DiskFull(duration_ms),
+                InjectedNodeFault::Clock(CLOCK_SKEW_MS),
+                InjectedNodeFault::Clock(-CLOCK_SKEW_MS),
+            ]),
+            _ => InjectedNodeFault::ServesBadData(duration_ms),
         };
-        match harm {
-            Harm::Lies(_) => node = self.master(chance),
-            Harm::Lost if spare && chance.percent(30) => node = self.master(chance),
-            Harm::Lost => node = self.worker(chance),
+        match fault {
+            InjectedNodeFault::ServesBadData(_) => node = self.master(rng),
+            InjectedNodeFault::Lost if spare && rng.percent(30) => node = self.master(rng),
+            InjectedNodeFault::Lost => node = self.worker(rng),
             _ => {}
         }
-        Fault::Node(node, at, harm)
+        Fault::Node(node, at, fault)
     }
 }
 

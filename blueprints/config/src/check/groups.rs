@@ -1,20 +1,20 @@
-//! What one group must be in itself and beside the others, and the group as checked.
+//! Validates node groups and converts them to their validated form.
 
 use castrum_model::diagnostic::quote;
 use castrum_model::network::Port;
 
-use super::Check;
+use super::Validator;
 use crate::blueprint::Group;
 use crate::document::Code;
 use crate::document::path::{Step, steps};
-use crate::document::raw::{Given, Written, WrittenGroup};
+use crate::document::raw::{FieldValue, RawBlueprint, RawGroup};
 
-/// How long a node's name may be.
-const NODE_NAME: usize = 40;
-/// A group's name that commands take for all groups.
+/// The maximum length of a node name.
+const MAX_NODE_NAME_LEN: usize = 40;
+/// The reserved group name that commands interpret as all groups.
 const ALL: &str = "all";
-/// Folders that no disk may be mounted on or below.
-const SYSTEM_FOLDERS: [&str; 13] = [
+/// Directories on or below which no disk may be mounted.
+const SYSTEM_DIRS: [&str; 13] = [
     "/bin",
     "/boot",
     "/dev",
@@ -29,54 +29,61 @@ const SYSTEM_FOLDERS: [&str; 13] = [
     "/tmp",
     "/usr",
 ];
-/// Folders that hold what is needed before disks are mounted, and may hold mounts below.
+/// Directories that are needed before disks are mounted. Disks may be mounted below them, but not on them.
 const SYSTEM_ROOTS: [&str; 4] = ["/opt", "/root", "/var", "/var/lib"];
 
-impl Check<'_> {
-    /// Everything about one group.
-    pub(super) fn group(&mut self, group: &WrittenGroup) {
-        self.site_of(group);
-        self.name_of(group);
+impl Validator<'_> {
+    /// Runs all checks for one group.
+    pub(super) fn group(&mut self, group: &RawGroup) {
+        self.check_group_site(group);
+        self.check_group_name(group);
         self.machines(group);
         self.unsupported_fields(group);
         let at = |key| [Step::Key("groups"), Step::Key(&group.name), Step::Key(key)];
-        self.once(&at("zones"), group.zones.iter().map(Some), |zone| (*zone).clone());
-        self.once(&at("openPorts"), group.open_ports.iter().copied(), |port| port_text(*port));
+        self.check_unique(&at("zones"), group.zones.iter().map(Some), |zone| (*zone).clone());
+        self.check_unique(&at("openPorts"), group.open_ports.iter().copied(), |port| port_text(*port));
         self.disks(group);
         for key in group.labels.keys().filter(|key| key.starts_with("castrum")) {
-            let message = format!("the label {} is Castrum's own", quote(key));
+            let message = format!("the label {} is reserved for Castrum", quote(key));
             let path = steps!["groups", group.name.as_str(), "labels", key.as_str()];
             self.key_error(Code::Reserved, path, message, "labels that begin with `castrum` are reserved");
         }
     }
 
-    fn name_of(&mut self, group: &WrittenGroup) {
+    fn check_group_name(&mut self, group: &RawGroup) {
         let path = steps!["groups", group.name.as_str()];
         if group.name == ALL {
             let message = format!("a group cannot be named `{ALL}`");
-            self.error(Code::Reserved, path, message, "commands take that word for every group".to_owned());
+            self.error(
+                Code::Reserved,
+                path,
+                message,
+                "commands use that name to select all groups".to_owned(),
+            );
         }
         let Some(count) = self.count(group) else { return };
         let longest = group.name.len() + 1 + count.to_string().len();
-        if group.name.len() <= NODE_NAME && longest > NODE_NAME {
+        if group.name.len() <= MAX_NODE_NAME_LEN && longest > MAX_NODE_NAME_LEN {
             let message =
                 format!("the node `{}-{count}` would have a name of {longest} characters", group.name);
-            let room = NODE_NAME - 1 - count.to_string().len();
-            let hint = format!("a node's name has at most {NODE_NAME}: use at most {room} for the group's");
+            let max_group_len = MAX_NODE_NAME_LEN - 1 - count.to_string().len();
+            let hint = format!(
+                "node names are limited to {MAX_NODE_NAME_LEN} characters: shorten the group name to at most {max_group_len}"
+            );
             self.error(Code::BadName, path, message, hint);
         }
         let Some(other) = self.group_with_node(&group.name) else { return };
         let message =
-            format!("the group {} is named like a node of the group {}", quote(&group.name), quote(&other));
+            format!("group {} has the same name as a node of group {}", quote(&group.name), quote(&other));
         self.error(
             Code::DuplicateValue,
             path,
             message,
-            "choose a name without a number at its end".to_owned(),
+            "choose a name that does not end in a number".to_owned(),
         );
     }
 
-    /// The group that has a node of this name.
+    /// Returns the group that has a node with this name.
     fn group_with_node(&self, name: &str) -> Option<String> {
         let (group, digits) = name.rsplit_once('-')?;
         let number: u32 = digits.parse().ok()?;
@@ -84,21 +91,22 @@ impl Check<'_> {
         (number.to_string() == digits && (1..=count).contains(&number)).then(|| group.to_owned())
     }
 
-    fn disks(&mut self, group: &WrittenGroup) {
+    fn disks(&mut self, group: &RawGroup) {
         let mounts = || group.disks.iter().map(|disk| disk.as_ref().map(|disk| disk.mount.as_str()));
-        self.once(steps!["groups", group.name.as_str(), "disks"], mounts(), |mount| (*mount).to_owned());
+        self.check_unique(steps!["groups", group.name.as_str(), "disks"], mounts(), |mount| {
+            (*mount).to_owned()
+        });
         for (index, mount) in mounts().enumerate() {
             let Some(mount) = mount else { continue };
-            let below = |folder: &&str| mount == *folder || mount.starts_with(&format!("{folder}/"));
-            if SYSTEM_FOLDERS.iter().any(below) || SYSTEM_ROOTS.contains(&mount) {
+            let is_below = |dir: &&str| mount == *dir || mount.starts_with(&format!("{dir}/"));
+            if SYSTEM_DIRS.iter().any(is_below) || SYSTEM_ROOTS.contains(&mount) {
                 let path = steps!["groups", group.name.as_str(), "disks", index, "mount"];
-                let message =
-                    format!("a disk cannot be mounted on {}, which belongs to the system", quote(mount));
+                let message = format!("a disk cannot be mounted on the system directory {}", quote(mount));
                 self.error(
                     Code::Reserved,
                     path,
                     message,
-                    "choose a folder like `/data` or `/var/lib/data`".to_owned(),
+                    "choose a directory such as `/data` or `/var/lib/data`".to_owned(),
                 );
             }
         }
@@ -109,23 +117,23 @@ fn port_text(port: Port) -> String {
     format!("{}/{}", port.number, port.protocol.as_str())
 }
 
-/// The group as checked; `None` only if an error was found in it.
-pub(super) fn group(group: &WrittenGroup, written: &Written) -> Option<Group> {
-    let site = match (&group.site, written.sites.as_slice()) {
-        (Given::Yes(name), _) => name,
-        (Given::No, [only]) => &only.name,
+/// Builds the validated group. Returns `None` only if the group has an error.
+pub(super) fn group(group: &RawGroup, raw: &RawBlueprint) -> Option<Group> {
+    let site = match (&group.site, raw.sites.as_slice()) {
+        (FieldValue::Valid(name), _) => name,
+        (FieldValue::Absent, [only]) => &only.name,
         _ => return None,
     };
     let machines = match &group.machines {
-        Given::Yes(machines) => machines.iter().cloned().collect::<Option<Vec<_>>>()?,
-        Given::No => Vec::new(),
-        Given::Unusable => return None,
+        FieldValue::Valid(machines) => machines.iter().cloned().collect::<Option<Vec<_>>>()?,
+        FieldValue::Absent => Vec::new(),
+        FieldValue::Invalid => return None,
     };
     let count = match group.count {
-        Given::Yes(count) => count,
-        Given::No if machines.is_empty() => 1,
-        Given::No => u32::try_from(machines.len()).ok()?,
-        Given::Unusable => return None,
+        FieldValue::Valid(count) => count,
+        FieldValue::Absent if machines.is_empty() => 1,
+        FieldValue::Absent => u32::try_from(machines.len()).ok()?,
+        FieldValue::Invalid => return None,
     };
     Some(Group {
         role: group.role?,

@@ -1,34 +1,35 @@
-//! The place of working state: what its fields say together.
+//! Validates the `state` section, which configures the state backend.
 
-use super::Check;
-use crate::blueprint::Store;
+use super::Validator;
+use crate::blueprint::ObjectStoreKind;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::raw::Given;
+use crate::document::raw::FieldValue;
 
-/// A shorter lease would be lost to any pause, and asked for all the time.
-const LEAST_LEASE: u32 = 3;
-/// Whoever finds a command that was killed waits for as long as this.
-const MOST_LEASE: u32 = 600;
+/// The minimum lease in seconds. A shorter lease would expire during any pause and need constant renewal.
+const MIN_LEASE_SECONDS: u32 = 3;
+/// The maximum lease in seconds. After a command is killed, the next command must wait for the lease to
+/// expire.
+const MAX_LEASE_SECONDS: u32 = 600;
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn state(&mut self) {
-        let Given::Yes(state) = &self.written.state else { return };
-        if state.region.is_some() && state.store != Store::S3 {
+        let FieldValue::Valid(state) = &self.raw.state else { return };
+        if state.region.is_some() && state.store != ObjectStoreKind::S3 {
             let message = format!("`{}://` has no regions", state.store.scheme());
             self.error(Code::Conflict, steps!["state", "region"], message, "remove it".to_owned());
         }
-        if !(LEAST_LEASE..=MOST_LEASE).contains(&state.lease_seconds) {
+        if !(MIN_LEASE_SECONDS..=MAX_LEASE_SECONDS).contains(&state.lease_seconds) {
             let message = format!("a lease of {} seconds is too {}", state.lease_seconds, {
-                if state.lease_seconds < LEAST_LEASE { "short" } else { "long" }
+                if state.lease_seconds < MIN_LEASE_SECONDS { "short" } else { "long" }
             });
-            let hint = format!("use {LEAST_LEASE}s to {}m; 30s is usual", MOST_LEASE / 60);
+            let hint = format!("use {MIN_LEASE_SECONDS}s to {}m; 30s is usual", MAX_LEASE_SECONDS / 60);
             self.error(Code::BadValue, steps!["state", "lease"], message, hint);
         }
-        let in_the_clear = state.endpoint.as_deref().and_then(|endpoint| endpoint.strip_prefix("http://"));
-        if in_the_clear.is_some_and(|host| !host.starts_with("127.") && !host.starts_with("localhost")) {
-            let message = "the journal and the lock file are readable on their way to this endpoint";
-            self.advise(steps!["state", "endpoint"], message, "use `https://`");
+        let plain_http_host = state.endpoint.as_deref().and_then(|endpoint| endpoint.strip_prefix("http://"));
+        if plain_http_host.is_some_and(|host| !host.starts_with("127.") && !host.starts_with("localhost")) {
+            let message = "the journal and the lock file are sent to this endpoint unencrypted";
+            self.warn(steps!["state", "endpoint"], message, "use `https://`");
         }
     }
 }

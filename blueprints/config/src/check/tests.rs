@@ -1,4 +1,4 @@
-//! What checking finds where it takes more than one value to judge.
+//! Tests for cross-field validation.
 
 use castrum_model::diagnostic::Severity;
 
@@ -6,7 +6,7 @@ use crate::blueprint::{Blueprint, Limits};
 use crate::check::check;
 use crate::document::{Code, Findings, read};
 
-fn good(text: &str) -> (Blueprint, Findings) {
+fn valid_blueprint(text: &str) -> (Blueprint, Findings) {
     let checked = check(&read("test.yaml", text.as_bytes())).map_err(|findings| findings.render());
     let checked = checked.expect("a good blueprint");
     (checked.blueprint, checked.warnings)
@@ -18,12 +18,12 @@ fn codes(text: &str) -> Vec<Code> {
     errors.map(|finding| finding.code).collect()
 }
 
-fn with(groups: &str) -> String {
+fn blueprint_with_groups(groups: &str) -> String {
     format!("apiVersion: castrum/v1\nname: demo\nsites: {{ here: {{ provider: sim }} }}\ngroups:\n{groups}\n")
 }
 
 #[test]
-fn the_examples_are_good() {
+fn examples_are_valid() {
     let examples = [
         include_str!("../../../examples/local.yaml"),
         include_str!("../../../examples/aws.yaml"),
@@ -31,9 +31,9 @@ fn the_examples_are_good() {
         include_str!("../../../examples/ssh.yaml"),
     ];
     for example in examples {
-        assert_eq!(good(example).1.list, []);
+        assert_eq!(valid_blueprint(example).1.list, []);
     }
-    let (local, _) = good(examples[0]);
+    let (local, _) = valid_blueprint(examples[0]);
     assert_eq!(local.name.as_str(), "demo");
     let counts: Vec<(&str, u32)> =
         local.groups.iter().map(|(name, group)| (name.as_str(), group.count)).collect();
@@ -41,8 +41,10 @@ fn the_examples_are_good() {
 }
 
 #[test]
-fn what_is_left_out_has_its_default() {
-    let (blueprint, _) = good(&with("  masters: { role: master, count: 3 }\n  workers: { role: agent }"));
+fn omitted_fields_get_their_defaults() {
+    let (blueprint, _) = valid_blueprint(&blueprint_with_groups(
+        "  masters: { role: master, count: 3 }\n  workers: { role: agent }",
+    ));
     let workers = &blueprint.groups["workers"];
     assert_eq!((workers.count, workers.site.as_str()), (1, "here"));
     assert_eq!((workers.size.cpus, workers.size.memory_mib, workers.size.disk_gib), (2, 2048, 20));
@@ -51,31 +53,33 @@ fn what_is_left_out_has_its_default() {
 }
 
 #[test]
-fn the_machines_of_a_group_are_its_count() {
-    let (blueprint, _) = good(include_str!("../../../examples/ssh.yaml"));
+fn count_defaults_to_the_number_of_machines() {
+    let (blueprint, _) = valid_blueprint(include_str!("../../../examples/ssh.yaml"));
     let masters = &blueprint.groups["masters"];
     assert_eq!((masters.count, masters.machines.len()), (3, 3));
     assert_eq!(blueprint.groups["workers"].machines[1].port, Some(2222));
 }
 
 #[test]
-fn masters_are_1_3_5_or_7() {
+fn master_count_must_be_1_3_5_or_7() {
     for count in 0..=9 {
-        let text = with(&format!("  m: {{ role: master, count: {count} }}\n  w: {{ role: agent }}"));
+        let text = blueprint_with_groups(&format!(
+            "  m: {{ role: master, count: {count} }}\n  w: {{ role: agent }}"
+        ));
         let checked = check(&read("test.yaml", text.as_bytes()));
         assert_eq!(checked.is_ok(), [1, 3, 5, 7].contains(&count), "{count}");
     }
 }
 
 #[test]
-fn a_quorum_is_not_judged_while_counts_are_unreadable() {
-    assert_eq!(codes(&with("  m: { role: master, count: two }")), [Code::WrongType]);
-    assert_eq!(codes(&with("  m: { role: mastr, count: 2 }")), [Code::BadValue]);
+fn quorum_check_is_skipped_if_a_count_or_role_is_invalid() {
+    assert_eq!(codes(&blueprint_with_groups("  m: { role: master, count: two }")), [Code::WrongType]);
+    assert_eq!(codes(&blueprint_with_groups("  m: { role: mastr, count: 2 }")), [Code::BadValue]);
 }
 
 #[test]
-fn one_master_and_no_agent_are_worth_a_warning() {
-    let (_, warnings) = good(&with("  m: { role: master }"));
+fn warns_about_a_single_master_and_no_agents() {
+    let (_, warnings) = valid_blueprint(&blueprint_with_groups("  m: { role: master }"));
     assert_eq!(warnings.count(Severity::Warning), 2);
     assert!(!warnings.has_errors());
 }
@@ -83,20 +87,22 @@ fn one_master_and_no_agent_are_worth_a_warning() {
 #[test]
 fn node_names_stay_within_their_limit() {
     let group = |letters: usize, count: u32| {
-        with(&format!(
+        blueprint_with_groups(&format!(
             "  m: {{ role: master }}\n  {}: {{ role: agent, count: {count} }}",
             "w".repeat(letters)
         ))
     };
-    good(&group(38, 9));
+    valid_blueprint(&group(38, 9));
     assert_eq!(codes(&group(38, 10)), [Code::BadName]);
     assert_eq!(codes(&group(39, 1)), [Code::BadName]);
     assert_eq!(codes(&group(41, 1)), [Code::BadName]);
 }
 
 #[test]
-fn findings_come_in_the_order_of_the_file() {
-    let text = with("  m: { role: master, count: 2, zones: [a, a] }\n  w: { role: agent, cuont: 1 }");
+fn diagnostics_are_sorted_by_line() {
+    let text = blueprint_with_groups(
+        "  m: { role: master, count: 2, zones: [a, a] }\n  w: { role: agent, cuont: 1 }",
+    );
     let findings = check(&read("test.yaml", text.as_bytes())).expect_err("a bad blueprint");
     let lines: Vec<usize> = findings.list.iter().map(|finding| finding.line).collect();
     assert!(lines.is_sorted(), "{lines:?}");
@@ -104,11 +110,11 @@ fn findings_come_in_the_order_of_the_file() {
 }
 
 #[test]
-fn very_many_findings_are_counted() {
+fn diagnostics_beyond_the_limit_are_only_counted() {
     let keys = (0..500).map(|at| format!("  key{at}: 1")).collect::<Vec<_>>().join("\n");
     let findings =
         check(&read("test.yaml", format!("timeouts:\n{keys}").as_bytes())).expect_err("a bad blueprint");
     assert_eq!(findings.list.len(), 100);
-    assert!(findings.left_out >= 400);
+    assert!(findings.omitted >= 400);
     assert!(findings.render().contains("more findings"));
 }

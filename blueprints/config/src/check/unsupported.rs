@@ -4,22 +4,22 @@ use castrum_model::names::Role;
 use castrum_model::resource::INSTANCE_TYPE;
 use serde_json::Value;
 
-use super::Check;
+use super::Validator;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::raw::{Given, WrittenGroup};
+use crate::document::raw::{FieldValue, RawGroup};
 
 /// Provider, group field, and the reason why the provider cannot apply the field.
 const UNSUPPORTED: [(&str, &str, &str); 5] = [
     ("ssh", "size", "it uses the listed machines as they are"),
     ("ssh", "disks", "it neither creates nor mounts disks"),
     ("ssh", "zones", "it does not place machines"),
-    ("local", "size", "its nodes share the processors, memory and disk of this machine"),
+    ("local", "size", "its nodes share the CPUs, memory and disk of this machine"),
     ("local", "zones", "all its nodes run on this machine"),
 ];
 
-impl Check<'_> {
-    pub(super) fn unsupported_fields(&mut self, group: &WrittenGroup) {
+impl Validator<'_> {
+    pub(super) fn unsupported_fields(&mut self, group: &RawGroup) {
         let Some(provider) = self.provider(group) else { return };
         for (_, field, reason) in UNSUPPORTED.into_iter().filter(|(name, ..)| *name == provider) {
             let path = steps!["groups", group.name.as_str(), field];
@@ -31,7 +31,7 @@ impl Check<'_> {
         self.overridden_size(group);
         let has_firewall = !matches!(provider, "ssh" | "local");
         if has_firewall && group.role == Some(Role::Agent) && !group.open_ports.is_empty() {
-            self.advise(
+            self.warn(
                 steps!["groups", group.name.as_str(), "openPorts"],
                 "private agents have no public address, so these ports are only reachable inside the site",
                 "open the ports on a group with `role: public-agent` to reach them from outside",
@@ -39,11 +39,11 @@ impl Check<'_> {
         }
     }
 
-    /// A site's `instanceType` decides the processors and memory of the machines that it applies to.
-    fn overridden_size(&mut self, group: &WrittenGroup) {
-        let site = match (&group.site, self.written.sites.as_slice()) {
-            (Given::No, [only]) => Some(only),
-            (Given::Yes(name), sites) => sites.iter().find(|site| site.name == *name),
+    /// Warns about `size` fields that a site's `instanceType` overrides.
+    fn overridden_size(&mut self, group: &RawGroup) {
+        let site = match (&group.site, self.raw.sites.as_slice()) {
+            (FieldValue::Absent, [only]) => Some(only),
+            (FieldValue::Valid(name), sites) => sites.iter().find(|site| site.name == *name),
             _ => None,
         };
         let overrides = match site.and_then(|site| site.settings.get(INSTANCE_TYPE)) {
@@ -56,16 +56,16 @@ impl Check<'_> {
             let path = steps!["groups", group.name.as_str(), "size", field];
             if overrides && self.document.contains(path) {
                 let message = format!("`size.{field}` has no effect, because the site sets `instanceType`");
-                self.advise(path, message, "remove one of them");
+                self.warn(path, message, "remove one of them");
             }
         }
     }
 
     /// Authorized keys reach a node in its user data, which `ssh` machines never read.
     pub(super) fn unsupported_access(&mut self) {
-        let groups = &self.written.groups;
+        let groups = &self.raw.groups;
         let on_ssh = groups.iter().filter(|group| self.provider(group) == Some("ssh")).count();
-        if on_ssh == 0 || self.written.access.authorized_keys.is_empty() {
+        if on_ssh == 0 || self.raw.access.authorized_keys.is_empty() {
             return;
         }
         let path = steps!["access", "authorizedKeys"];
@@ -74,7 +74,7 @@ impl Check<'_> {
         if on_ssh == groups.len() {
             self.key_error(Code::Conflict, path, message.to_owned(), hint);
         } else {
-            self.advise(path, message, hint);
+            self.warn(path, message, hint);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a field of a blueprint is for, said on the command line.
+//! Field documentation for `castrum explain`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,63 +8,64 @@ use serde::Serialize;
 
 use super::fields::renamed;
 use super::fields::{BLUEPRINT, belongs_elsewhere};
-use super::types::{Field, Need, Record, Shape};
+use super::types::{Field, Presence, Record, Shape};
 use crate::stack::{Setting, Stack};
 use crate::stacks;
 
-/// A field, explained; or the whole blueprint, if the path is empty.
+/// The documentation of one field, or of the whole blueprint if the path is empty.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Explanation {
     /// The field's path, as in `groups.NAME.count`.
     pub path: String,
-    /// Its type.
+    /// The field's type.
     pub kind: String,
-    /// Whether it must be there.
+    /// Whether the field is required.
     pub required: bool,
-    /// Its value if it is left out.
+    /// The default value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default: Option<String>,
-    /// What is the case if it is left out and has no default.
+    /// The behaviour if the field is omitted and has no default value.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub left_out: Option<String>,
-    /// What it means.
-    pub about: String,
-    /// How it can look.
+    pub if_omitted: Option<String>,
+    /// The field's description.
+    pub description: String,
+    /// An example.
     pub example: String,
     /// The values that are allowed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allowed: Option<String>,
-    /// The fields in it, from the top down.
-    pub fields: Vec<Inner>,
+    /// The nested fields, depth first.
+    pub fields: Vec<NestedField>,
     /// For `stack.settings`: the settings of the default stack, by `COMPONENT.SETTING`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Setting>,
 }
 
-/// A field inside the one that is explained.
+/// A field nested in the explained field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Inner {
-    /// Its path from the field that is explained, as in `size.cpus`.
+pub struct NestedField {
+    /// The path relative to the explained field, such as `size.cpus`.
     pub path: String,
-    /// Its type.
+    /// The field's type.
     pub kind: String,
-    /// Whether it must be there.
+    /// Whether the field is required.
     pub required: bool,
-    /// What it means.
-    pub about: String,
+    /// The field's description.
+    pub description: String,
 }
 
-/// A path that leads to no field.
+/// The error for a path that matches no blueprint field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a blueprint has no field {}", quote(path))]
 pub struct UnknownField {
-    /// The path that was asked for.
+    /// The requested path.
     pub path: String,
-    /// Which one may be meant.
+    /// A suggestion for the intended field.
     pub hint: String,
 }
 
-/// Explains the field at `path`; names and list indexes may be written, written as `NAME` or `[]`, or left out.
+/// Explains the field at `path`. Map keys and list indexes may be literal, written as `NAME` or `[]`, or
+/// omitted.
 pub fn explain(path: &str) -> Result<Explanation, UnknownField> {
     let mut at = Position { path: String::new(), field: None, record: Some(&BLUEPRINT), in_map: false };
     let steps = path.split('.').map(|step| step.split('[').next().unwrap_or(""));
@@ -76,7 +77,7 @@ pub fn explain(path: &str) -> Result<Explanation, UnknownField> {
     Ok(at.explain())
 }
 
-/// How far a path has led.
+/// The current position while resolving a field path.
 struct Position {
     path: String,
     field: Option<&'static Field>,
@@ -87,7 +88,7 @@ struct Position {
 
 impl Position {
     fn step(self, step: &str, is_last: bool) -> Result<Self, String> {
-        let Some(record) = self.record else { return self.beyond(step) };
+        let Some(record) = self.record else { return self.step_into_leaf(step) };
         if let Some(field) = record.field(step) {
             let (inner, record) = field.shape.inner();
             let between = self.field.map_or(String::new(), |field| format!("{}.", field.shape.inner().0));
@@ -95,7 +96,7 @@ impl Position {
             return Ok(Self { path, field: Some(field), record, in_map: inner.starts_with('.') });
         }
         let near = did_you_mean(step, record.fields.iter().map(|field| field.key));
-        // What could be a name is taken for one, unless it is the last word and all but that of a field.
+        // Treat the step as a map key, unless it is the last step and looks like a misspelled field.
         if self.in_map && !(is_last && near.is_some()) {
             return Ok(Self { in_map: false, ..self });
         }
@@ -105,13 +106,13 @@ impl Position {
         }))
     }
 
-    /// Below a field without known keys there are only values that are somebody else's.
-    fn beyond(self, step: &str) -> Result<Self, String> {
+    /// Resolves a step below a field without fixed keys. Only free-form maps accept one.
+    fn step_into_leaf(self, step: &str) -> Result<Self, String> {
         let free = |shape: Option<Shape>| matches!(shape, Some(Shape::Map(_)));
         if free(self.field.map(|field| field.shape)) {
             return Ok(self);
         }
-        Err(format!("`{}` is a single value: there is no {} in it", self.path, quote(step)))
+        Err(format!("`{}` is a scalar and has no field {}", self.path, quote(step)))
     }
 
     fn explain(self) -> Explanation {
@@ -128,8 +129,8 @@ impl Position {
                 kind: "map".to_owned(),
                 required: true,
                 default: None,
-                left_out: None,
-                about: "A blueprint: one YAML file declares one cluster.".to_owned(),
+                if_omitted: None,
+                description: "A blueprint: one YAML file declares one cluster.".to_owned(),
                 example: "castrum init".to_owned(),
                 allowed: None,
                 fields,
@@ -140,10 +141,18 @@ impl Position {
             settings: if self.path == "stack.settings" { default_stack_settings() } else { BTreeMap::new() },
             path: self.path,
             kind: field.shape.kind(),
-            required: field.need == Need::Required,
-            default: if let Need::Default(value) = field.need { Some(value.to_owned()) } else { None },
-            left_out: if let Need::Optional(case) = field.need { Some(case.to_owned()) } else { None },
-            about: field.about.to_owned(),
+            required: field.presence == Presence::Required,
+            default: if let Presence::Default(value) = field.presence {
+                Some(value.to_owned())
+            } else {
+                None
+            },
+            if_omitted: if let Presence::Optional(case) = field.presence {
+                Some(case.to_owned())
+            } else {
+                None
+            },
+            description: field.description.to_owned(),
             example: format!("{}: {}", field.key, field.example),
             allowed: field.shape.allowed(),
             fields,
@@ -160,15 +169,15 @@ fn default_stack_settings() -> BTreeMap<String, Setting> {
     settings.collect()
 }
 
-fn inner_fields(prefix: &str, record: &'static Record, out: &mut Vec<Inner>) {
+fn inner_fields(prefix: &str, record: &'static Record, out: &mut Vec<NestedField>) {
     for field in record.fields {
         let path = format!("{prefix}{}", field.key);
         let (between, inner) = field.shape.inner();
-        out.push(Inner {
+        out.push(NestedField {
             path: path.clone(),
             kind: field.shape.kind(),
-            required: field.need == Need::Required,
-            about: field.about.to_owned(),
+            required: field.presence == Presence::Required,
+            description: field.description.to_owned(),
         });
         if let Some(inner) = inner {
             inner_fields(&format!("{path}{between}."), inner, out);
@@ -177,7 +186,7 @@ fn inner_fields(prefix: &str, record: &'static Record, out: &mut Vec<Inner>) {
 }
 
 impl Explanation {
-    /// The explanation for people.
+    /// Renders the explanation as text.
     pub fn render(&self) -> String {
         let mut out = String::new();
         if !self.path.is_empty() {
@@ -189,8 +198,9 @@ impl Explanation {
                 if self.required { ", required" } else { "" }
             );
         }
-        let _ = writeln!(out, "{}\n", wrapped(&self.about, 0));
-        let lines = [("default", &self.default), ("if left out", &self.left_out), ("allowed", &self.allowed)];
+        let _ = writeln!(out, "{}\n", wrapped(&self.description, 0));
+        let lines =
+            [("default", &self.default), ("if omitted", &self.if_omitted), ("allowed", &self.allowed)];
         for (word, text) in lines {
             if let (Some(text), false) = (text, self.path.is_empty()) {
                 let _ = writeln!(out, "  {:13}{}", format!("{word}:"), wrapped(text, 15));
@@ -214,14 +224,14 @@ impl Explanation {
 
     fn render_fields(&self, out: &mut String) {
         let path_width = self.fields.iter().map(|field| field.path.len()).max().unwrap_or(0);
-        let _ = writeln!(out, "{}fields (* must be there):", if self.path.is_empty() { "" } else { "\n" });
-        for Inner { path, kind, required, .. } in &self.fields {
+        let _ = writeln!(out, "{}fields (* = required):", if self.path.is_empty() { "" } else { "\n" });
+        for NestedField { path, kind, required, .. } in &self.fields {
             let _ = writeln!(out, "{} {path:path_width$}  {kind}", if *required { "*" } else { " " });
         }
     }
 }
 
-/// `text` in lines of at most 96 columns, all but the first indented.
+/// Wraps `text` at 96 columns and indents all lines but the first.
 fn wrapped(text: &str, indent: usize) -> String {
     let mut out = String::new();
     let mut column = indent;

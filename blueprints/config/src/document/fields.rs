@@ -1,95 +1,115 @@
-//! The one description of a blueprint's fields. Reading, the schema, `explain` and `fmt` all follow this table.
+//! The table of blueprint fields, which drives parsing, the JSON schema, `explain` and `fmt`.
 
-use super::formats::Word;
-use super::types::{Field, Map, Need, Record, Shape};
+use super::formats::StringFormat;
+use super::types::{Field, Map, Presence, Record, Shape};
 
-/// The format that this version reads.
+/// The blueprint format version that this build supports.
 pub const API_VERSION: &str = "castrum/v1";
 
-/// A blueprint.
+/// The top-level fields of a blueprint.
 pub(crate) static BLUEPRINT: Record = Record {
     title: "a blueprint",
     fields: &[
         Field {
             key: "apiVersion",
             shape: Shape::Choice(&[API_VERSION]),
-            need: Need::Required,
-            about: "The version of this format.",
+            presence: Presence::Required,
+            description: "The version of the blueprint format.",
             example: "castrum/v1",
         },
         Field {
             key: "name",
-            shape: Shape::Text(Word::Name),
-            need: Need::Required,
-            about: "The cluster's name. It is part of the names of machines and networks, and `destroy` asks for it.",
+            shape: Shape::Text(StringFormat::Name),
+            presence: Presence::Required,
+            description: "The cluster's name. It is used in machine and network names, and `destroy` asks for it as \
+                 confirmation.",
             example: "demo",
         },
         Field {
             key: "sites",
-            shape: Shape::Map(Map { key: "NAME", form: Word::Name, value: &Shape::Record(&SITE), least: 1 }),
-            need: Need::Required,
-            about: "The places that nodes are made in, by name.",
+            shape: Shape::Map(Map {
+                key: "NAME",
+                key_format: StringFormat::Name,
+                value: &Shape::Record(&SITE),
+                min_entries: 1,
+            }),
+            presence: Presence::Required,
+            description: "The sites in which nodes are created, by name.",
             example: "{ here: { provider: local } }",
         },
         Field {
             key: "groups",
-            shape: Shape::Map(Map { key: "NAME", form: Word::Name, value: &Shape::Record(&GROUP), least: 1 }),
-            need: Need::Required,
-            about: "Nodes declared together, by name. The nodes of the group `workers` are `workers-1`, `workers-2` and so \
-                    on. All groups with the role `master` together must have 1, 3, 5 or 7 nodes.",
+            shape: Shape::Map(Map {
+                key: "NAME",
+                key_format: StringFormat::Name,
+                value: &Shape::Record(&GROUP),
+                min_entries: 1,
+            }),
+            presence: Presence::Required,
+            description: "The node groups, by name. The nodes of a group `workers` are named `workers-1`, \
+                 `workers-2` and so on. The groups with the role `master` must have 1, 3, 5 or 7 nodes in \
+                 total.",
             example: "{ masters: { role: master, count: 3 } }",
         },
         Field {
             key: "stack",
             shape: Shape::Record(&STACK),
-            need: Need::Optional("the stack `swarm` with its own settings"),
-            about: "The platform that the nodes run, and its settings.",
+            presence: Presence::Optional("the `swarm` stack with its default settings"),
+            description: "The platform that the nodes run, and its settings.",
             example: "{ name: swarm }",
         },
         Field {
             key: "checks",
-            shape: Shape::Map(Map { key: "NAME", form: Word::Name, value: &Shape::Record(&CHECK), least: 0 }),
-            need: Need::Default("{}"),
-            about: "Checks of your own, by name. Each is a script that every node of its roles runs again and again, as \
-                    root, once what all of these carry is healthy on it. It ends with 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), \
-                    and says in its last line what it saw; anything else, and no end in time, is unknown. Only ok counts as \
-                    healthy, so a run waits for it. While it is not ok on a master, no other master is changed; an agent \
-                    on which it is not counts among `rollout.maxUnavailable`.",
+            shape: Shape::Map(Map {
+                key: "NAME",
+                key_format: StringFormat::Name,
+                value: &Shape::Record(&CHECK),
+                min_entries: 0,
+            }),
+            presence: Presence::Default("{}"),
+            description: "Custom health checks, by name. Each is a script that the nodes of its roles run \
+                 periodically as root, once the components common to those roles are healthy on the node. \
+                 The script exits with 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), and its last line \
+                 of output is the status message. Any other exit code or a timeout counts as unknown. Only \
+                 ok counts as healthy, so `apply` waits for it. While the check is not ok on a master, no \
+                 other master is updated. An agent on which it is not ok counts towards \
+                 `rollout.maxUnavailable`.",
             example: "{ scratch: { description: There is room for scratch files., run: checks/scratch.sh } }",
         },
         Field {
             key: "preflight",
             shape: Shape::Record(&PREFLIGHT),
-            need: Need::Optional("whatever a machine lacks keeps everything off it"),
-            about: "What machines are looked at for before anything is laid down on them.",
+            presence: Presence::Optional("nothing is installed on a machine that fails a preflight check"),
+            description: "The checks that run on each machine before anything is installed on it.",
             example: "{ ignore: [cpus] }",
         },
         Field {
             key: "rollout",
             shape: Shape::Record(&ROLLOUT),
-            need: Need::Optional("every field has its default"),
-            about: "How fast changes roll out to the nodes.",
+            presence: Presence::Optional("every field has its default"),
+            description: "How fast changes roll out to the nodes.",
             example: "{ maxUnavailable: 5 }",
         },
         Field {
             key: "timeouts",
             shape: Shape::Record(&TIMEOUTS),
-            need: Need::Optional("every timeout has its default"),
-            about: "How long Castrum waits before it marks a node as failed.",
+            presence: Presence::Optional("every timeout has its default"),
+            description: "How long Castrum waits before it marks a node as failed.",
             example: "{ boot: 5m }",
         },
         Field {
             key: "access",
             shape: Shape::Record(&ACCESS),
-            need: Need::Optional("only Castrum itself can log in"),
-            about: "Who may log in to the nodes beside Castrum itself.",
+            presence: Presence::Optional("only Castrum can log in"),
+            description: "Additional SSH access to the nodes.",
             example: "{ authorizedKeys: [] }",
         },
         Field {
             key: "state",
             shape: Shape::Record(&STATE),
-            need: Need::Optional("the folder `.castrum/` beside the blueprint"),
-            about: "Where keyring, journal and the lock of running commands lie: an object store that a team shares.",
+            presence: Presence::Optional("the `.castrum/` directory next to the blueprint"),
+            description: "The remote state backend: an object store, shared by a team, that holds the keyring, the \
+                 journal and the lease that locks out concurrent commands.",
             example: "{ url: \"s3://our-clusters/demo\" }",
         },
     ],
@@ -100,17 +120,22 @@ static SITE: Record = Record {
     fields: &[
         Field {
             key: "provider",
-            shape: Shape::Text(Word::Name),
-            need: Need::Required,
-            about: "Who makes the nodes: `local` (on this machine), `ssh` (machines that exist already), `sim` (simulated), \
-                    or the NAME of an executable `castrum-provider-NAME`.",
+            shape: Shape::Text(StringFormat::Name),
+            presence: Presence::Required,
+            description: "The provider that supplies the machines: `local` (on this machine), `ssh` (existing \
+                 hosts), `sim` (simulated), or the NAME of an executable `castrum-provider-NAME`.",
             example: "local",
         },
         Field {
             key: "settings",
-            shape: Shape::Map(Map { key: "SETTING", form: Word::Setting, value: &Shape::Free, least: 0 }),
-            need: Need::Default("{}"),
-            about: "What the provider is told about this site; the keys are the provider's.",
+            shape: Shape::Map(Map {
+                key: "SETTING",
+                key_format: StringFormat::Setting,
+                value: &Shape::Free,
+                min_entries: 0,
+            }),
+            presence: Presence::Default("{}"),
+            description: "Provider-specific settings for this site.",
             example: "{ region: north }",
         },
     ],
@@ -122,70 +147,72 @@ static GROUP: Record = Record {
         Field {
             key: "role",
             shape: Shape::Choice(&["master", "agent", "public-agent"]),
-            need: Need::Required,
-            about: "What the nodes are for: masters carry the quorum store and the control plane, agents run workloads and \
-                    are reached from inside only, public agents run the edge and are reached from outside.",
+            presence: Presence::Required,
+            description: "The role of the nodes. Masters run the quorum store and the control plane. Agents run \
+                 workloads and are only reachable from inside the cluster. Public agents run the ingress \
+                 and are reachable from outside.",
             example: "agent",
         },
         Field {
             key: "site",
-            shape: Shape::Text(Word::Name),
-            need: Need::Optional("the only site; with several sites it must be there"),
-            about: "The site that the nodes are in.",
+            shape: Shape::Text(StringFormat::Name),
+            presence: Presence::Optional("the only site; required if there are several sites"),
+            description: "The site that the nodes are in.",
             example: "here",
         },
         Field {
             key: "count",
             shape: Shape::Integer(0, 100_000),
-            need: Need::Optional("1, or the number of `machines`"),
-            about: "How many nodes there are.",
+            presence: Presence::Optional("1, or the number of `machines`"),
+            description: "The number of nodes.",
             example: "3",
         },
         Field {
             key: "size",
             shape: Shape::Record(&SIZE),
-            need: Need::Optional("every size has its default"),
-            about: "What each machine has. Providers that make machines choose the smallest kind that has as much.",
+            presence: Presence::Optional("every field has its default"),
+            description: "The minimum size of each machine. Providers that create machines choose the smallest \
+                 instance type that satisfies it.",
             example: "{ cpus: 2, memory: 4GiB, disk: 20GiB }",
         },
         Field {
             key: "zones",
-            shape: Shape::List(&Shape::Text(Word::Zone)),
-            need: Need::Optional("the provider chooses"),
-            about: "The zones of the site over which the nodes are spread, in turn.",
+            shape: Shape::List(&Shape::Text(StringFormat::Zone)),
+            presence: Presence::Optional("the provider chooses"),
+            description: "The zones of the site over which the nodes are spread round-robin.",
             example: "[a, b]",
         },
         Field {
             key: "disks",
             shape: Shape::List(&Shape::Record(&DISK)),
-            need: Need::Default("[]"),
-            about: "Further disks of each machine.",
+            presence: Presence::Default("[]"),
+            description: "Additional disks for each machine.",
             example: "[{ size: 100GiB, mount: /data }]",
         },
         Field {
             key: "openPorts",
-            shape: Shape::List(&Shape::Text(Word::Port)),
-            need: Need::Default("[]"),
-            about: "Ports opened to the outside, beside those of the stack.",
+            shape: Shape::List(&Shape::Text(StringFormat::Port)),
+            presence: Presence::Default("[]"),
+            description: "Ports to open to the outside, in addition to the stack's ports.",
             example: "[8080/tcp]",
         },
         Field {
             key: "labels",
             shape: Shape::Map(Map {
                 key: "LABEL",
-                form: Word::LabelKey,
-                value: &Shape::Text(Word::LabelValue),
-                least: 0,
+                key_format: StringFormat::LabelKey,
+                value: &Shape::Text(StringFormat::LabelValue),
+                min_entries: 0,
             }),
-            need: Need::Default("{}"),
-            about: "Labels that workloads can choose nodes by. Keys that begin with `castrum` are Castrum's.",
+            presence: Presence::Default("{}"),
+            description: "Node labels for workload placement. Keys that begin with `castrum` are reserved.",
             example: "{ tier: gold }",
         },
         Field {
             key: "machines",
             shape: Shape::List(&Shape::Record(&MACHINE)),
-            need: Need::Optional("the provider makes the machines"),
-            about: "The machines that exist already, for the provider `ssh`; the first is node 1.",
+            presence: Presence::Optional("the provider creates the machines"),
+            description: "The existing hosts, for the `ssh` provider. The first entry is node 1.",
             example: "[{ address: 10.0.0.5 }]",
         },
     ],
@@ -197,22 +224,22 @@ static SIZE: Record = Record {
         Field {
             key: "cpus",
             shape: Shape::Integer(1, 1024),
-            need: Need::Default("2"),
-            about: "Processors.",
+            presence: Presence::Default("2"),
+            description: "The number of CPUs.",
             example: "2",
         },
         Field {
             key: "memory",
-            shape: Shape::Text(Word::Memory),
-            need: Need::Default("2GiB"),
-            about: "Memory.",
+            shape: Shape::Text(StringFormat::Memory),
+            presence: Presence::Default("2GiB"),
+            description: "The amount of memory.",
             example: "4GiB",
         },
         Field {
             key: "disk",
-            shape: Shape::Text(Word::Disk),
-            need: Need::Default("20GiB"),
-            about: "The root disk.",
+            shape: Shape::Text(StringFormat::Disk),
+            presence: Presence::Default("20GiB"),
+            description: "The size of the root disk.",
             example: "20GiB",
         },
     ],
@@ -223,16 +250,16 @@ static DISK: Record = Record {
     fields: &[
         Field {
             key: "size",
-            shape: Shape::Text(Word::Disk),
-            need: Need::Required,
-            about: "How large the disk is.",
+            shape: Shape::Text(StringFormat::Disk),
+            presence: Presence::Required,
+            description: "The size of the disk.",
             example: "100GiB",
         },
         Field {
             key: "mount",
-            shape: Shape::Text(Word::Folder),
-            need: Need::Required,
-            about: "Where the disk is mounted. Folders of the system and of Castrum are not for disks.",
+            shape: Shape::Text(StringFormat::Directory),
+            presence: Presence::Required,
+            description: "The mount point. System directories and Castrum's directories are not allowed.",
             example: "/data",
         },
     ],
@@ -243,44 +270,44 @@ static MACHINE: Record = Record {
     fields: &[
         Field {
             key: "address",
-            shape: Shape::Text(Word::Host),
-            need: Need::Required,
-            about: "A host name or an address; an alias of `~/.ssh/config` works too.",
+            shape: Shape::Text(StringFormat::Host),
+            presence: Presence::Required,
+            description: "A host name, an IP address or a host alias from `~/.ssh/config`.",
             example: "10.0.0.5",
         },
         Field {
             key: "privateAddress",
-            shape: Shape::Text(Word::Address),
-            need: Need::Optional("`address`"),
-            about: "The address by which the other nodes reach the machine.",
+            shape: Shape::Text(StringFormat::Address),
+            presence: Presence::Optional("`address`"),
+            description: "The address at which the other nodes reach the machine.",
             example: "10.1.0.5",
         },
         Field {
             key: "port",
             shape: Shape::Integer(1, 65_535),
-            need: Need::Optional("that of `~/.ssh/config`, else 22"),
-            about: "The SSH port.",
+            presence: Presence::Optional("the port from `~/.ssh/config`, or 22"),
+            description: "The SSH port.",
             example: "22",
         },
         Field {
             key: "user",
-            shape: Shape::Text(Word::User),
-            need: Need::Optional("that of `~/.ssh/config`, else root"),
-            about: "The user to log in as; it must be root or have sudo without a password.",
+            shape: Shape::Text(StringFormat::User),
+            presence: Presence::Optional("the user from `~/.ssh/config`, or root"),
+            description: "The SSH user, which must be root or have passwordless sudo.",
             example: "root",
         },
         Field {
             key: "key",
-            shape: Shape::Text(Word::File),
-            need: Need::Optional("the SSH agent's keys and the default ones"),
-            about: "The path of a private key.",
+            shape: Shape::Text(StringFormat::File),
+            presence: Presence::Optional("the keys of the SSH agent and the default identity files"),
+            description: "The path of the SSH private key.",
             example: "~/.ssh/id_ed25519",
         },
         Field {
             key: "hostKey",
-            shape: Shape::Text(Word::PublicKey),
-            need: Need::Optional("the machine must be in `known_hosts`"),
-            about: "The machine's public host key.",
+            shape: Shape::Text(StringFormat::PublicKey),
+            presence: Presence::Optional("the machine must be in `known_hosts`"),
+            description: "The machine's public host key.",
             example: "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz",
         },
     ],
@@ -291,91 +318,96 @@ static STACK: Record = Record {
     fields: &[
         Field {
             key: "name",
-            shape: Shape::Text(Word::Stack),
-            need: Need::Default("swarm"),
-            about: "A stack that Castrum brings along, or the path (with a `/`) of a folder that holds `stack.yaml`.",
+            shape: Shape::Text(StringFormat::Stack),
+            presence: Presence::Default("swarm"),
+            description: "The name of a built-in stack, or the path (containing a `/`) of a directory with a `stack.yaml`.",
             example: "swarm",
         },
         Field {
             key: "release",
-            shape: Shape::Text(Word::Name),
-            need: Need::Optional("the release that nodes run"),
-            about: "The release of the distribution that packages are taken from, where `castrum upgrade` pins them anew.",
+            shape: Shape::Text(StringFormat::Name),
+            presence: Presence::Optional("the release that the nodes run"),
+            description: "The distribution release from which `castrum upgrade` pins packages.",
             example: "trixie",
         },
         Field {
             key: "componentReleases",
             shape: Shape::Map(Map {
                 key: "COMPONENT",
-                form: Word::Name,
-                value: &Shape::Text(Word::Name),
-                least: 0,
+                key_format: StringFormat::Name,
+                value: &Shape::Text(StringFormat::Name),
+                min_entries: 0,
             }),
-            need: Need::Default("{}"),
-            about: "The same by component, which comes before `release`.",
+            presence: Presence::Default("{}"),
+            description: "Per-component overrides of `release`.",
             example: "{ etcd: trixie }",
         },
         Field {
             key: "settings",
             shape: Shape::Map(Map {
                 key: "COMPONENT",
-                form: Word::Name,
+                key_format: StringFormat::Name,
                 value: &COMPONENT_SETTINGS,
-                least: 0,
+                min_entries: 0,
             }),
-            need: Need::Default("{}"),
-            about: "Settings by component; the stack says which there are.",
+            presence: Presence::Default("{}"),
+            description: "Settings by component. The stack defines the available settings.",
             example: "{ prometheus: { retention: 7d } }",
         },
     ],
 };
 
-static COMPONENT_SETTINGS: Shape =
-    Shape::Map(Map { key: "SETTING", form: Word::Setting, value: &Shape::Free, least: 0 });
+static COMPONENT_SETTINGS: Shape = Shape::Map(Map {
+    key: "SETTING",
+    key_format: StringFormat::Setting,
+    value: &Shape::Free,
+    min_entries: 0,
+});
 
 static CHECK: Record = Record {
     title: "a check",
     fields: &[
         Field {
             key: "description",
-            shape: Shape::Text(Word::Sentence),
-            need: Need::Required,
-            about: "What holds when it is ok, in a sentence.",
+            shape: Shape::Text(StringFormat::Sentence),
+            presence: Presence::Required,
+            description: "One sentence that states the condition the check verifies.",
             example: "There is room for scratch files.",
         },
         Field {
             key: "run",
-            shape: Shape::Text(Word::Script),
-            need: Need::Required,
-            about: "The script, in the blueprint's folder. It begins with `#!`, and is brought to the nodes as it is.",
+            shape: Shape::Text(StringFormat::Script),
+            presence: Presence::Required,
+            description: "The path of the script, relative to the blueprint's directory. The script must begin with \
+                 `#!` and is copied to the nodes unchanged.",
             example: "checks/scratch.sh",
         },
         Field {
             key: "roles",
             shape: Shape::List(&Shape::Choice(&["master", "agent", "public-agent"])),
-            need: Need::Optional("nodes of every role"),
-            about: "Whose nodes run it.",
+            presence: Presence::Optional("all roles"),
+            description: "The roles of the nodes that run the check.",
             example: "[agent]",
         },
         Field {
             key: "every",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("30s"),
-            about: "How long after one run the next begins, once it is ok.",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("30s"),
+            description: "The interval between runs once the check passes.",
             example: "30s",
         },
         Field {
             key: "timeout",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("10s"),
-            about: "How long it may take.",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("10s"),
+            description: "The time limit for one run of the script.",
             example: "10s",
         },
     ],
 };
 
 static PREFLIGHT: Record = Record {
-    title: "the preflight",
+    title: "the `preflight` section",
     fields: &[Field {
         key: "ignore",
         shape: Shape::List(&Shape::Choice(&[
@@ -391,134 +423,135 @@ static PREFLIGHT: Record = Record {
             "clock",
             "conflicts",
         ])),
-        need: Need::Default("[]"),
-        about: "What a machine may lack all the same. It is shown as a warning then, and what comes of it is yours.",
+        presence: Presence::Default("[]"),
+        description: "The preflight checks whose failures are only warnings. The cluster may not work on a machine \
+             that fails them.",
         example: "[cpus]",
     }],
 };
 
 static ROLLOUT: Record = Record {
-    title: "the rollout",
+    title: "the `rollout` section",
     fields: &[
         Field {
             key: "maxUnavailable",
             shape: Shape::Integer(1, 10_000),
-            need: Need::Default("10"),
-            about: "How many agents may be updated at the same time. Masters are always updated one at a time.",
+            presence: Presence::Default("10"),
+            description: "How many agents may be updated at the same time. Masters are always updated one at a time.",
             example: "10",
         },
         Field {
             key: "minAvailable",
             shape: Shape::Integer(1, 10_000),
-            need: Need::Optional("all public agents but one"),
-            about: "How many public agents must keep serving during a rollout.",
+            presence: Presence::Optional("all public agents but one"),
+            description: "How many public agents must keep serving during a rollout.",
             example: "2",
         },
         Field {
             key: "minReady",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("10s"),
-            about: "How long the first updated agent of a group must stay healthy before the other agents are updated.",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("10s"),
+            description: "How long the first updated agent of a group must stay healthy before the other agents are updated.",
             example: "1m",
         },
     ],
 };
 
 static TIMEOUTS: Record = Record {
-    title: "the timeouts",
+    title: "the `timeouts` section",
     fields: &[
         Field {
             key: "boot",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("5m"),
-            about: "How long a new machine may take until its node agent reports.",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("5m"),
+            description: "How long a new machine may take until its node agent reports.",
             example: "5m",
         },
         Field {
             key: "ready",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("3m"),
-            about: "How long a started component may take until its checks pass.",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("3m"),
+            description: "How long a started component may take until its checks pass.",
             example: "3m",
         },
         Field {
             key: "heartbeat",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("30s"),
-            about: "How long after its last heartbeat a node counts as unreachable.",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("30s"),
+            description: "How long after its last heartbeat a node counts as unreachable.",
             example: "30s",
         },
         Field {
             key: "drain",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("5m"),
-            about: "How long Castrum waits for workloads to leave a node that it drains. With `0s`, it restarts components without draining.",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("5m"),
+            description: "How long Castrum waits for workloads to leave a node that it drains.",
             example: "5m",
         },
     ],
 };
 
 static ACCESS: Record = Record {
-    title: "the access",
+    title: "the `access` section",
     fields: &[Field {
         key: "authorizedKeys",
-        shape: Shape::List(&Shape::Text(Word::PublicKey)),
-        need: Need::Default("[]"),
-        about: "Public keys that may log in as the user `castrum`.",
+        shape: Shape::List(&Shape::Text(StringFormat::PublicKey)),
+        presence: Presence::Default("[]"),
+        description: "Public keys that may log in as the user `castrum`.",
         example: "[ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz me@here]",
     }],
 };
 
 static STATE: Record = Record {
-    title: "the state",
+    title: "the `state` section",
     fields: &[
         Field {
             key: "url",
-            shape: Shape::Text(Word::StatePlace),
-            need: Need::Required,
-            about: "The bucket or container, and a prefix in it that is this cluster's alone. Credentials are never written \
-                    here: the environment has them.",
+            shape: Shape::Text(StringFormat::StateUrl),
+            presence: Presence::Required,
+            description: "The bucket or container, and a prefix that only this cluster uses. Credentials come from \
+                 the environment, never from the blueprint.",
             example: "s3://our-clusters/demo",
         },
         Field {
             key: "endpoint",
-            shape: Shape::Text(Word::Endpoint),
-            need: Need::Optional("the endpoint of the cloud that the place names"),
-            about: "Where the store answers, if it is not the cloud's own.",
+            shape: Shape::Text(StringFormat::Endpoint),
+            presence: Presence::Optional("the default endpoint of the cloud in `url`"),
+            description: "A custom endpoint, for example of an S3-compatible store.",
             example: "https://store.example.org",
         },
         Field {
             key: "region",
-            shape: Shape::Text(Word::Zone),
-            need: Need::Optional("that of the environment, else `us-east-1`"),
-            about: "The region of the bucket; only for `s3://`.",
+            shape: Shape::Text(StringFormat::Zone),
+            presence: Presence::Optional("the region from the environment, or `us-east-1`"),
+            description: "The region of the bucket; only for `s3://`.",
             example: "eu-central-1",
         },
         Field {
             key: "lease",
-            shape: Shape::Text(Word::Duration),
-            need: Need::Default("30s"),
-            about: "How long a command that was killed keeps the others out. One that runs renews its lease three times \
-                    in this time, and stops where it cannot.",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("30s"),
+            description: "The lease duration, which is how long a killed command blocks other commands. A running \
+                 command renews its lease three times in this period, and stops if it cannot.",
             example: "30s",
         },
     ],
 };
 
-/// Every field with its path, as in `groups.NAME.count`, from the top down.
+/// Returns every field with its path, such as `groups.NAME.count`, depth first.
 pub(crate) fn all() -> Vec<(String, &'static Field)> {
-    fn below(prefix: &str, record: &'static Record, out: &mut Vec<(String, &'static Field)>) {
+    fn collect_fields(prefix: &str, record: &'static Record, out: &mut Vec<(String, &'static Field)>) {
         for field in record.fields {
             let path = format!("{prefix}{}", field.key);
             let (inner, record) = field.shape.inner();
             out.push((path.clone(), field));
             if let Some(record) = record {
-                below(&format!("{path}{inner}."), record, out);
+                collect_fields(&format!("{path}{inner}."), record, out);
             }
         }
     }
     let mut out = Vec::new();
-    below("", &BLUEPRINT, &mut out);
+    collect_fields("", &BLUEPRINT, &mut out);
     out
 }
 
@@ -543,12 +576,12 @@ pub(crate) fn renamed(key: &str) -> Option<String> {
     Some(format!("`{key}` was renamed to `{replacement}`"))
 }
 
-/// A hint that says where the key `written` would have a meaning.
-pub(crate) fn belongs_elsewhere(written: &str) -> Option<String> {
-    let places: Vec<String> = all()
+/// Returns a hint that names the sections in which the key `key` is valid.
+pub(crate) fn belongs_elsewhere(key: &str) -> Option<String> {
+    let parents: Vec<String> = all()
         .into_iter()
-        .filter(|(_, field)| field.key == written)
+        .filter(|(_, field)| field.key == key)
         .filter_map(|(path, _)| path.rsplit_once('.').map(|(parent, _)| format!("`{parent}`")))
         .collect();
-    (!places.is_empty()).then(|| format!("`{written}` belongs in {}", places.join(" or ")))
+    (!parents.is_empty()).then(|| format!("`{key}` belongs in {}", parents.join(" or ")))
 }

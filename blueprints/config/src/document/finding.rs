@@ -8,88 +8,88 @@ use serde::Serialize;
 
 use super::source::{Source, Span};
 
-/// Findings beyond this many are only counted: nobody reads them, and a hostile file could make millions.
-const SHOWN: usize = 100;
+/// Diagnostics beyond this limit are only counted, because a malicious file could produce millions.
+const MAX_SHOWN: usize = 100;
 
-/// The kinds of findings, for programs that sort them.
+/// The machine-readable kind of a diagnostic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Code {
-    /// More text, data or depth than a blueprint may have.
+    /// The input exceeds a size or nesting limit.
     TooLarge,
-    /// Bytes that are not UTF-8, or characters that do not belong into a text file.
+    /// Invalid UTF-8, or control or invisible characters.
     BadText,
     /// Not YAML.
     YamlSyntax,
-    /// YAML that blueprints do without: anchors, aliases, merge keys, tags, several documents.
+    /// An unsupported YAML feature: anchors, aliases, merge keys, tags or multiple documents.
     YamlFeature,
     /// The same key twice in one map.
     DuplicateKey,
-    /// A key that means nothing where it is.
+    /// A key that is not valid at its position.
     UnknownKey,
-    /// A key that must be there and is not.
+    /// A required key is missing.
     MissingKey,
-    /// A list where a number is wanted, and so on.
+    /// A value of the wrong type, such as a list instead of a number.
     WrongType,
-    /// A value of the right type that cannot be meant.
+    /// An invalid value of the right type.
     BadValue,
-    /// A name that breaks the rule for names.
+    /// A name that violates the naming rule.
     BadName,
-    /// A name of something that is not declared.
+    /// A reference to an undeclared name.
     UnknownReference,
     /// The same thing declared twice.
     DuplicateValue,
     /// Two values that contradict each other.
     Conflict,
-    /// A word that belongs to Castrum or to the system.
+    /// A name or path that is reserved for Castrum or the operating system.
     Reserved,
-    /// A number of masters that cannot hold a quorum.
+    /// A master count other than 1, 3, 5 or 7.
     Quorum,
-    /// A cluster that runs, but not well.
+    /// A warning about a valid but inadvisable configuration.
     Advice,
-    /// A layout that `fmt` leaves alone.
+    /// A layout that `fmt` cannot reformat safely.
     Layout,
 }
 
-/// One thing that is wrong, or worth knowing.
+/// An error or warning at a position in a blueprint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// How bad it is.
+    /// Whether this is an error or a warning.
     pub severity: Severity,
-    /// Its kind.
+    /// The kind of diagnostic.
     pub code: Code,
-    /// The path of the value, as in `groups.masters.count`; empty: the file as a whole.
+    /// The path of the value, such as `groups.masters.count`. Empty for the whole file.
     pub path: String,
     /// The line, from 1.
     pub line: usize,
     /// The column in characters, from 1.
     pub column: usize,
-    /// The line itself, or what is around the place in a long line.
+    /// The source line, or an excerpt around the span if the line is long.
     pub source: String,
-    /// How many characters of `source` are before the place.
+    /// The offset of the span in `source`, in characters.
     pub caret: usize,
-    /// How many characters of `source` the place covers.
+    /// The width of the span in `source`, in characters.
     pub width: usize,
-    /// What is wrong.
+    /// The description of the problem.
     pub message: String,
-    /// What to do about it.
+    /// A suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// Everything that was found in one file, in the order of the file.
+/// All diagnostics for one file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Findings {
     /// The file's name.
     pub file: String,
-    /// The findings, in the order of the file.
+    /// The diagnostics, sorted by position.
     pub list: Vec<Finding>,
-    /// How many more there are.
-    pub left_out: usize,
+    /// The number of diagnostics omitted from `list`.
+    pub omitted: usize,
 }
 
 impl Findings {
-    /// How many findings have this severity, without those that were left out.
+    /// Counts the listed diagnostics that have this severity.
     pub fn count(&self, severity: Severity) -> usize {
         self.list.iter().filter(|finding| finding.severity == severity).count()
     }
@@ -99,41 +99,41 @@ impl Findings {
         self.list.iter().any(|finding| finding.severity == Severity::Error)
     }
 
-    /// The findings for people: place, message, line, caret and hint of each.
+    /// Renders the diagnostics as text, each with position, message, source line and hint.
     pub fn render(&self) -> String {
         let mut out = String::new();
         for finding in &self.list {
             let _ = writeln!(out, "{}\n", finding.render(&self.file));
         }
-        if self.left_out > 0 {
-            let _ = writeln!(out, "... and {} more findings", self.left_out);
+        if self.omitted > 0 {
+            let _ = writeln!(out, "... and {} more findings", self.omitted);
         }
         out
     }
 
-    /// The findings for programs.
+    /// Returns the diagnostics as JSON.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "format_version": 1,
             "file": self.file,
             "valid": !self.has_errors(),
             "findings": self.list,
-            "left_out": self.left_out,
+            "left_out": self.omitted,
         })
     }
 
-    /// How many of what, in a few words.
+    /// Returns a short summary, such as `2 errors, 1 warning`.
     pub fn summary(&self) -> String {
-        let several = |count: usize, what: &str| match count {
-            1 => format!("1 {what}"),
-            _ => format!("{count} {what}s"),
+        let plural = |count: usize, noun: &str| match count {
+            1 => format!("1 {noun}"),
+            _ => format!("{count} {noun}s"),
         };
         let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
         match (errors, warnings) {
-            (0, 0) => "nothing found".to_owned(),
-            (_, 0) => several(errors, "error"),
-            (0, _) => several(warnings, "warning"),
-            _ => format!("{}, {}", several(errors, "error"), several(warnings, "warning")),
+            (0, 0) => "no errors or warnings".to_owned(),
+            (_, 0) => plural(errors, "error"),
+            (0, _) => plural(warnings, "warning"),
+            _ => format!("{}, {}", plural(errors, "error"), plural(warnings, "warning")),
         }
     }
 }
@@ -161,8 +161,8 @@ impl Finding {
     }
 }
 
-/// A finding whose place is still a stretch of the text.
-pub(crate) struct Remark {
+/// A diagnostic whose position is still a byte span.
+pub(crate) struct SpanDiagnostic {
     pub(crate) severity: Severity,
     pub(crate) code: Code,
     pub(crate) path: String,
@@ -171,47 +171,47 @@ pub(crate) struct Remark {
     pub(crate) hint: Option<String>,
 }
 
-impl Remark {
+impl SpanDiagnostic {
     /// An error without a hint.
     pub(crate) fn error(code: Code, span: Span, message: impl Into<String>) -> Self {
         let (path, hint) = (String::new(), None);
         Self { severity: Severity::Error, code, path, span, message: message.into(), hint }
     }
 
-    /// The same, about the value at `path`.
-    pub(crate) fn about(mut self, path: impl Into<String>) -> Self {
+    /// Sets the path of the value that the diagnostic refers to.
+    pub(crate) fn with_path(mut self, path: impl Into<String>) -> Self {
         self.path = path.into();
         self
     }
 
-    /// The same, with a way out.
+    /// Sets the hint.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// The same, if there is a way out.
+    /// Sets or clears the hint.
     pub(crate) fn maybe_hint(mut self, hint: Option<String>) -> Self {
         self.hint = hint;
         self
     }
 }
 
-/// Findings while they are being gathered.
+/// Collects diagnostics during parsing and validation.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Found {
+pub(crate) struct DiagnosticCollector {
     list: Vec<Finding>,
-    left_out: usize,
+    omitted: usize,
 }
 
-impl Found {
-    /// Adds a finding; it is only made if it will be shown.
-    pub(crate) fn add(&mut self, source: &Source, remark: impl FnOnce() -> Remark) {
+impl DiagnosticCollector {
+    /// Adds a diagnostic. The closure is only called if the diagnostic will be shown.
+    pub(crate) fn add(&mut self, source: &Source, diagnostic: impl FnOnce() -> SpanDiagnostic) {
         if self.is_full() {
-            self.left_out += 1;
+            self.omitted += 1;
             return;
         }
-        let Remark { severity, code, path, span, message, hint } = remark();
+        let SpanDiagnostic { severity, code, path, span, message, hint } = diagnostic();
         let shown = source.excerpt(span);
         self.list.push(Finding {
             severity,
@@ -229,17 +229,17 @@ impl Found {
 
     /// Whether further findings would only be counted.
     pub(crate) fn is_full(&self) -> bool {
-        self.list.len() >= SHOWN
+        self.list.len() >= MAX_SHOWN
     }
 
-    /// Whether nothing was found.
+    /// Whether no diagnostic has been collected.
     pub(crate) fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
 
-    /// Everything gathered, in the order of the file.
+    /// Returns the collected diagnostics, sorted by position.
     pub(crate) fn into_findings(mut self, file: &str) -> Findings {
         self.list.sort_by_key(|finding| (finding.line, finding.column, finding.severity));
-        Findings { file: file.to_owned(), list: self.list, left_out: self.left_out }
+        Findings { file: file.to_owned(), list: self.list, omitted: self.omitted }
     }
 }

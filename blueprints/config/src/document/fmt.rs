@@ -1,48 +1,47 @@
-//! The canonical layout of a blueprint: keys in the table's order, two spaces a level, comments where they belong.
+//! Formats a blueprint canonically: keys in field table order, two-space indentation, comments preserved.
 //!
-//! Comments are attached to the entries that they stand at ([`notes`]), then the tree is written anew ([`emit`]).
-//! The result is read again before anybody gets it: unless it means the same and holds the same comments, nothing is
-//! formatted at all.
+//! Comments are attached to their entries (`comments`), and then the tree is written out ([`emit`]). The
+//! output is parsed again, and formatting fails unless the data and the comments are unchanged.
 
 mod comments;
 mod emit;
 
-use super::finding::{Code, Findings, Remark};
+use super::finding::{Code, Findings, SpanDiagnostic};
 use super::source::Span;
 use super::{Document, read};
 
-/// The blueprint in its canonical layout. Only YAML can be formatted; fields need not be right.
+/// Returns the blueprint in canonical layout. The input must be valid YAML, but its fields may be invalid.
 pub fn format(document: &Document) -> Result<String, Findings> {
     let Some(root) = document.root.as_ref().filter(|_| document.intact) else {
         return Err(document.findings());
     };
     let comments = comments::comments(&document.source);
-    let text = (comments.len() <= comments::COMMENTS).then(|| {
+    let text = (comments.len() <= comments::MAX_COMMENTS).then(|| {
         let outline = comments::outline(&document.source, root, &comments);
         emit::emit(&document.source, &outline)
     });
-    if let Some(text) = text.filter(|text| keeps(document, &comments, text)) {
+    if let Some(text) = text.filter(|text| is_equivalent(document, &comments, text)) {
         return Ok(text);
     }
-    let mut found = super::Found::default();
-    found.add(&document.source, || {
-        let message = "the layout of this file cannot be changed without risk to its meaning or its comments";
-        Remark::error(Code::Layout, Span::at(0), message)
-            .hint("lists and maps over several lines format best")
+    let mut diagnostics = super::DiagnosticCollector::default();
+    diagnostics.add(&document.source, || {
+        let message = "failed to format this file without changing its meaning or losing comments";
+        SpanDiagnostic::error(Code::Layout, Span::at(0), message)
+            .hint("write lists and maps in block style, one entry per line")
     });
-    Err(found.into_findings(document.file()))
+    Err(diagnostics.into_findings(document.file()))
 }
 
-/// Whether `text` means what the document means and holds its comments.
-fn keeps(document: &Document, comments: &[comments::Comment], text: &str) -> bool {
-    let again = read(document.file(), text.as_bytes());
+/// Whether `text` has the same data and comments as the document.
+fn is_equivalent(document: &Document, comments: &[comments::Comment], text: &str) -> bool {
+    let reparsed = read(document.file(), text.as_bytes());
     let sorted = |comments: &[comments::Comment]| {
         let mut texts: Vec<String> = comments.iter().map(|comment| comment.text.clone()).collect();
         texts.sort();
         texts
     };
-    let same_data = again.intact && again.data() == document.data();
-    same_data && sorted(&comments::comments(&again.source)) == sorted(comments)
+    let same_data = reparsed.intact && reparsed.data() == document.data();
+    same_data && sorted(&comments::comments(&reparsed.source)) == sorted(comments)
 }
 
 #[cfg(test)]

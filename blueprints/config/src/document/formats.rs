@@ -7,18 +7,18 @@ use std::net::IpAddr;
 use castrum_model::names::{LABEL_PATTERN, LABEL_RULE, is_label};
 use castrum_model::network::{Port, Protocol};
 
-use crate::blueprint::Store;
+use crate::blueprint::ObjectStoreKind;
 
-/// The form of a text.
+/// The format of a string value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Word {
-    /// A name by the DNS label rule.
+pub(crate) enum StringFormat {
+    /// A name that follows the DNS label rule.
     Name,
-    /// Minutes and the like.
+    /// A duration, such as `5m`.
     Duration,
     /// An amount of memory.
     Memory,
-    /// An amount of disk.
+    /// A disk size.
     Disk,
     /// A port with its protocol.
     Port,
@@ -30,86 +30,86 @@ pub(crate) enum Word {
     LabelValue,
     /// A host name, address or SSH alias.
     Host,
-    /// A user of a machine.
+    /// A Unix user name.
     User,
-    /// The path of a file on the installer's machine.
+    /// The path of a file on the machine that runs the CLI.
     File,
-    /// A folder of a node.
-    Folder,
-    /// The path of a script beside the blueprint.
+    /// An absolute directory path on a node.
+    Directory,
+    /// The path of a script, relative to the blueprint.
     Script,
-    /// A sentence for people.
+    /// A single line of human-readable text.
     Sentence,
-    /// A public key of SSH.
+    /// An SSH public key.
     PublicKey,
     /// An IP address.
     Address,
-    /// A stack that comes along, or the folder of one.
+    /// The name of a built-in stack, or the path of a stack directory.
     Stack,
     /// The key of a setting.
     Setting,
-    /// Where working state lies.
-    StatePlace,
-    /// Where a store answers.
+    /// The URL of a state backend.
+    StateUrl,
+    /// The endpoint URL of an object store.
     Endpoint,
 }
 
-struct Form {
+struct FormatSpec {
     title: &'static str,
     pattern: &'static str,
     rule: &'static str,
 }
 
-const FILE: Form = Form {
+const FILE: FormatSpec = FormatSpec {
     title: "the path of a file",
     pattern: "^[^\\u0000-\\u001f\\u007f]{1,1024}$",
-    rule: "write a path; `~/` is your home folder",
+    rule: "write a path; `~/` is your home directory",
 };
 
-const FOLDER: Form = Form {
+const DIRECTORY: FormatSpec = FormatSpec {
     title: "an absolute path",
     pattern: "^(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){1,8}$",
-    rule: "write a path from `/` on, without `.`, `..` and a `/` at the end, as in `/data`",
+    rule: "write an absolute path without `.`, `..` or a trailing `/`, such as `/data`",
 };
 
-const SETTING: Form = Form {
+const SETTING: FormatSpec = FormatSpec {
     title: "the key of a setting",
     pattern: "^[A-Za-z][A-Za-z0-9._-]{0,62}$",
     rule: "use 1 to 63 letters, digits, `.`, `_` and `-`, beginning with a letter",
 };
 
-const STACK: Form = Form {
+const STACK: FormatSpec = FormatSpec {
     title: "a stack",
     pattern: "^([a-z]([a-z0-9-]{0,38}[a-z0-9])?|[^\\u0000-\\u001f\\u007f/]{0,255}/[^\\u0000-\\u001f\\u007f]{0,768})$",
-    rule: "write the name of a stack, or the path (with a `/`) of a folder that holds `stack.yaml`",
+    rule: "write the name of a stack, or the path (containing a `/`) of a directory with a `stack.yaml`",
 };
 
-const SCRIPT: Form = Form {
-    title: "the path of a script beside the blueprint",
+const SCRIPT: FormatSpec = FormatSpec {
+    title: "a script path relative to the blueprint",
     pattern: "^[A-Za-z0-9_][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){0,7}$",
-    rule: "write a path below the blueprint's folder, without `.` and `..`, as in `checks/disk.sh`",
+    rule: "write a path relative to the blueprint's directory, without `.` or `..`, such as `checks/disk.sh`",
 };
 
-const SENTENCE: Form = Form {
+const SENTENCE: FormatSpec = FormatSpec {
     title: "a sentence",
     pattern: "^[^\\u0000-\\u001f\\u007f]{1,200}$",
-    rule: "write what holds, in one line of at most 200 characters",
+    rule: "write a single line of at most 200 characters",
 };
 
-const STATE_PLACE: Form = Form {
-    title: "a place for state",
+const STATE_URL: FormatSpec = FormatSpec {
+    title: "a state backend URL",
     pattern: "^(s3|gs|az)://[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){0,8}$",
-    rule: "write `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`; there are no others",
+    rule: "write `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`",
 };
 
-const ENDPOINT: Form = Form {
+const ENDPOINT: FormatSpec = FormatSpec {
     title: "an endpoint",
     pattern: "^https?://[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?(:[1-9][0-9]{0,4})?$",
-    rule: "write `https://HOST` or `https://HOST:PORT`, without a user, a path or a `/` at the end",
+    rule: "write `https://HOST` or `https://HOST:PORT`, without a user, a path or a trailing `/`",
 };
 
-impl Word {
-    /// Every form.
+impl StringFormat {
+    /// All formats.
     #[cfg(test)]
     pub(crate) const ALL: [Self; 20] = [
         Self::Name,
@@ -123,33 +123,33 @@ impl Word {
         Self::Host,
         Self::User,
         Self::File,
-        Self::Folder,
+        Self::Directory,
         Self::Script,
         Self::Sentence,
         Self::PublicKey,
         Self::Address,
         Self::Stack,
         Self::Setting,
-        Self::StatePlace,
+        Self::StateUrl,
         Self::Endpoint,
     ];
 
-    /// What it is called, with its article.
+    /// The format's name for messages, with its article.
     pub(crate) fn title(self) -> &'static str {
-        self.form().title
+        self.spec().title
     }
 
     /// The regular expression for the schema.
     pub(crate) fn pattern(self) -> &'static str {
-        self.form().pattern
+        self.spec().pattern
     }
 
-    /// How to write one.
+    /// A hint that explains how to write a valid value.
     pub(crate) fn rule(self) -> &'static str {
-        self.form().rule
+        self.spec().rule
     }
 
-    fn form(self) -> Form {
+    fn spec(self) -> FormatSpec {
         let (title, pattern, rule) = match self {
             Self::Name => ("a name", LABEL_PATTERN, LABEL_RULE),
             Self::Duration => (
@@ -163,7 +163,7 @@ impl Word {
                 "write a whole number and `MiB`, `GiB` or `TiB`, as in `4GiB`",
             ),
             Self::Disk => (
-                "an amount of disk",
+                "a disk size",
                 "^[1-9][0-9]{0,5}(GiB|TiB)$",
                 "write a whole number and `GiB` or `TiB`, as in `20GiB`",
             ),
@@ -198,7 +198,7 @@ impl Word {
                 "use 1 to 32 of a-z, 0-9, `_` and `-`, beginning with a letter or `_`",
             ),
             Self::PublicKey => (
-                "a public key of SSH",
+                "an SSH public key",
                 "^(ssh-ed25519|ssh-rsa|ecdsa-sha2-nistp(256|384|521)|sk-ssh-ed25519@openssh\\.com|sk-ecdsa-sha2-nistp256@openssh\\.com) [A-Za-z0-9+/]+={0,2}( [^\\u0000-\\u001f\\u007f]*)?$",
                 "write the line of a `.pub` file, as in `ssh-ed25519 AAAA... name`",
             ),
@@ -206,18 +206,18 @@ impl Word {
                 ("an IP address", "^[0-9A-Fa-f.:]{2,45}$", "write an IPv4 or IPv6 address, as in `10.0.0.5`")
             }
             Self::File => return FILE,
-            Self::Folder => return FOLDER,
+            Self::Directory => return DIRECTORY,
             Self::Setting => return SETTING,
             Self::Stack => return STACK,
             Self::Script => return SCRIPT,
             Self::Sentence => return SENTENCE,
-            Self::StatePlace => return STATE_PLACE,
+            Self::StateUrl => return STATE_URL,
             Self::Endpoint => return ENDPOINT,
         };
-        Form { title, pattern, rule }
+        FormatSpec { title, pattern, rule }
     }
 
-    /// Whether `text` has this form.
+    /// Whether `text` is valid in this format.
     pub(crate) fn accepts(self, text: &str) -> bool {
         match self {
             Self::Name => is_label(text),
@@ -225,14 +225,14 @@ impl Word {
             Self::Memory => mebibytes(text).is_some(),
             Self::Disk => gibibytes(text).is_some(),
             Self::Port => port(text).is_some(),
-            Self::Zone => framed(text, 63, alphanumeric, dotted),
+            Self::Zone => matches_charset(text, 63, alphanumeric, dotted),
             Self::LabelKey => {
                 let lower = !text.bytes().any(|b| b.is_ascii_uppercase());
                 lower
                     && text.starts_with(|c: char| c.is_ascii_lowercase())
-                    && framed(text, 63, alphanumeric, dotted)
+                    && matches_charset(text, 63, alphanumeric, dotted)
             }
-            Self::LabelValue => text.is_empty() || framed(text, 63, alphanumeric, dotted),
+            Self::LabelValue => text.is_empty() || matches_charset(text, 63, alphanumeric, dotted),
             Self::Host => host(text),
             Self::User => {
                 let first = |c: char| c.is_ascii_lowercase() || c == '_';
@@ -240,34 +240,34 @@ impl Word {
                 text.len() <= 32 && text.starts_with(first) && text.chars().all(rest)
             }
             Self::File => printable(text) && (1..=1024).contains(&text.chars().count()),
-            Self::Folder => text.strip_prefix('/').is_some_and(below),
-            Self::Script => below(text),
+            Self::Directory => text.strip_prefix('/').is_some_and(is_safe_relative_path),
+            Self::Script => is_safe_relative_path(text),
             Self::Sentence => printable(text) && (1..=200).contains(&text.chars().count()),
             Self::PublicKey => public_key(text),
             Self::Address => text.parse::<IpAddr>().is_ok(),
-            Self::Stack => is_label(text) || folder_of_stack(text),
+            Self::Stack => is_label(text) || is_stack_path(text),
             Self::Setting => {
                 let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
                 text.len() <= 63
                     && text.starts_with(|c: char| c.is_ascii_alphabetic())
                     && text.chars().all(inner)
             }
-            Self::StatePlace => state_place(text).is_some(),
+            Self::StateUrl => parse_state_url(text).is_some(),
             Self::Endpoint => endpoint(text),
         }
     }
 }
 
-/// The parts of `s3://bucket/prefix`.
-pub(crate) fn state_place(text: &str) -> Option<(Store, &str, &str)> {
+/// Splits `s3://bucket/prefix` into store kind, bucket and prefix.
+pub(crate) fn parse_state_url(text: &str) -> Option<(ObjectStoreKind, &str, &str)> {
     let (scheme, rest) = text.split_once("://")?;
-    let store = Store::ALL.into_iter().find(|store| store.scheme() == scheme)?;
+    let store = ObjectStoreKind::ALL.into_iter().find(|store| store.scheme() == scheme)?;
     let (bucket, prefix) =
         rest.split_once('/').map_or((rest, None), |(bucket, prefix)| (bucket, Some(prefix)));
     let lower = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bucket_inner =
         |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'.' | b'_' | b'-');
-    let good = framed(bucket, 63, lower, bucket_inner) && prefix.is_none_or(below);
+    let good = matches_charset(bucket, 63, lower, bucket_inner) && prefix.is_none_or(is_safe_relative_path);
     good.then_some((store, bucket, prefix.unwrap_or_default()))
 }
 
@@ -276,10 +276,11 @@ fn endpoint(text: &str) -> bool {
     let Some(rest) = rest else { return false };
     let (host, port) = rest.split_once(':').map_or((rest, None), |(host, port)| (host, Some(port)));
     let inner = |b: u8| alphanumeric(b) || matches!(b, b'.' | b'-');
-    framed(host, 253, alphanumeric, inner) && port.is_none_or(|port| whole(port, 5).is_some())
+    matches_charset(host, 253, alphanumeric, inner)
+        && port.is_none_or(|port| positive_integer(port, 5).is_some())
 }
 
-/// The seconds of a duration, up to a day.
+/// Parses a duration of at most one day into seconds.
 pub fn seconds(text: &str) -> Option<u32> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let factor = match unit {
@@ -288,11 +289,11 @@ pub fn seconds(text: &str) -> Option<u32> {
         "h" => 3600,
         _ => return None,
     };
-    let seconds = u32::try_from(whole(number, 5)?).ok()?.checked_mul(factor)?;
+    let seconds = u32::try_from(positive_integer(number, 5)?).ok()?.checked_mul(factor)?;
     (seconds <= 86_400).then_some(seconds)
 }
 
-/// The MiB of an amount of memory.
+/// Parses an amount of memory into MiB.
 pub(crate) fn mebibytes(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(3)?)?;
     let factor = match unit {
@@ -301,10 +302,10 @@ pub(crate) fn mebibytes(text: &str) -> Option<u64> {
         "TiB" => 1024 * 1024,
         _ => return None,
     };
-    Some(whole(number, 7)? * factor)
+    Some(positive_integer(number, 7)? * factor)
 }
 
-/// The GiB of an amount of disk.
+/// Parses a disk size into GiB.
 pub(crate) fn gibibytes(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(3)?)?;
     let factor = match unit {
@@ -312,10 +313,10 @@ pub(crate) fn gibibytes(text: &str) -> Option<u64> {
         "TiB" => 1024,
         _ => return None,
     };
-    Some(whole(number, 6)? * factor)
+    Some(positive_integer(number, 6)? * factor)
 }
 
-/// The port of `8080/tcp`.
+/// Parses a port such as `8080/tcp`.
 pub(crate) fn port(text: &str) -> Option<Port> {
     let (number, protocol) = text.split_once('/')?;
     let protocol = match protocol {
@@ -323,12 +324,12 @@ pub(crate) fn port(text: &str) -> Option<Port> {
         "udp" => Protocol::Udp,
         _ => return None,
     };
-    let number = u16::try_from(whole(number, 5)?).ok()?;
+    let number = u16::try_from(positive_integer(number, 5)?).ok()?;
     Some(Port { number, protocol })
 }
 
 /// A number of at most `digits` digits, without a sign or a leading zero.
-fn whole(text: &str, digits: usize) -> Option<u64> {
+fn positive_integer(text: &str, digits: usize) -> Option<u64> {
     let plain = text.len() <= digits && text.bytes().all(|b| b.is_ascii_digit()) && !text.starts_with('0');
     plain.then(|| text.parse().ok()).flatten()
 }
@@ -341,11 +342,12 @@ fn dotted(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-')
 }
 
-/// Whether `text` has 1 to `most` bytes, of `edge` at both ends and of `inner` between.
-fn framed(text: &str, most: usize, edge: fn(u8) -> bool, inner: fn(u8) -> bool) -> bool {
+/// Whether `text` has 1 to `max_len` bytes that all match `inner`, with first and last bytes that match
+/// `edge`.
+fn matches_charset(text: &str, max_len: usize, edge: fn(u8) -> bool, inner: fn(u8) -> bool) -> bool {
     let bytes = text.as_bytes();
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else { return false };
-    bytes.len() <= most && edge(*first) && edge(*last) && bytes.iter().all(|b| inner(*b))
+    bytes.len() <= max_len && edge(*first) && edge(*last) && bytes.iter().all(|b| inner(*b))
 }
 
 fn printable(text: &str) -> bool {
@@ -362,8 +364,8 @@ fn host(text: &str) -> bool {
     bytes.len() <= 253 && ends && bytes.iter().all(|b| inner(*b))
 }
 
-/// A path of plain names, which cannot climb.
-fn below(parts: &str) -> bool {
+/// Whether `parts` is a relative path without `.` or `..` components.
+fn is_safe_relative_path(parts: &str) -> bool {
     let part = |part: &str| {
         let first = |c: char| c.is_ascii_alphanumeric() || c == '_';
         part.len() <= 63 && part.starts_with(first) && part.bytes().all(dotted)
@@ -371,7 +373,7 @@ fn below(parts: &str) -> bool {
     parts.split('/').count() <= 8 && parts.split('/').all(part)
 }
 
-fn folder_of_stack(text: &str) -> bool {
+fn is_stack_path(text: &str) -> bool {
     let Some((before, after)) = text.split_once('/') else { return false };
     printable(text) && before.chars().count() <= 255 && after.chars().count() <= 768
 }
@@ -426,17 +428,19 @@ mod tests {
     #[test]
     fn a_host_cannot_be_an_option_of_ssh() {
         assert!(
-            Word::Host.accepts("10.0.0.5") && Word::Host.accepts("fe80::1") && Word::Host.accepts("rack_1")
+            StringFormat::Host.accepts("10.0.0.5")
+                && StringFormat::Host.accepts("fe80::1")
+                && StringFormat::Host.accepts("rack_1")
         );
         for bad in ["-oProxyCommand=x", "a b", "", "host;x", "a\n"] {
-            assert!(!Word::Host.accepts(bad), "{bad}");
+            assert!(!StringFormat::Host.accepts(bad), "{bad}");
         }
     }
 
     #[test]
-    fn a_place_for_state_names_a_store_that_there_is() {
-        assert_eq!(state_place("s3://b-1/a/b"), Some((Store::S3, "b-1", "a/b")));
-        assert_eq!(state_place("az://box"), Some((Store::Azure, "box", "")));
+    fn state_url_needs_a_supported_scheme_and_valid_bucket() {
+        assert_eq!(parse_state_url("s3://b-1/a/b"), Some((ObjectStoreKind::S3, "b-1", "a/b")));
+        assert_eq!(parse_state_url("az://box"), Some((ObjectStoreKind::Azure, "box", "")));
         for bad in [
             "ftp://b/a",
             "s3:/b",
@@ -447,42 +451,42 @@ mod tests {
             "s3://u:p@b/a",
             "gs://b?x=1",
         ] {
-            assert_eq!(state_place(bad), None, "{bad}");
+            assert_eq!(parse_state_url(bad), None, "{bad}");
         }
     }
 
     #[test]
-    fn an_endpoint_holds_no_credentials() {
+    fn endpoint_rejects_credentials_and_paths() {
         assert!(
-            Word::Endpoint.accepts("http://127.0.0.1:9000")
-                && Word::Endpoint.accepts("https://s3.example.org")
+            StringFormat::Endpoint.accepts("http://127.0.0.1:9000")
+                && StringFormat::Endpoint.accepts("https://s3.example.org")
         );
         for bad in
             ["https://user:pass@host", "https://host/", "host:9000", "https://host:0", "https://host?key=1"]
         {
-            assert!(!Word::Endpoint.accepts(bad), "{bad}");
+            assert!(!StringFormat::Endpoint.accepts(bad), "{bad}");
         }
     }
 
     #[test]
-    fn a_script_lies_below_the_blueprint() {
-        assert!(Word::Script.accepts("checks/disk-1.sh") && Word::Script.accepts("disk"));
+    fn script_path_cannot_escape_the_blueprint_directory() {
+        assert!(StringFormat::Script.accepts("checks/disk-1.sh") && StringFormat::Script.accepts("disk"));
         for bad in ["/etc/passwd", "../x", "a/../b", "", "a//b", "./a", "~/a", "a/"] {
-            assert!(!Word::Script.accepts(bad), "{bad}");
+            assert!(!StringFormat::Script.accepts(bad), "{bad}");
         }
     }
 
     #[test]
-    fn a_folder_cannot_climb() {
-        assert!(Word::Folder.accepts("/var/lib/data"));
+    fn directory_must_be_absolute_and_normalized() {
+        assert!(StringFormat::Directory.accepts("/var/lib/data"));
         for bad in ["/", "", "data", "/a/../b", "/a//b", "/a/", "/.", "/a b"] {
-            assert!(!Word::Folder.accepts(bad), "{bad}");
+            assert!(!StringFormat::Directory.accepts(bad), "{bad}");
         }
     }
 
     #[test]
-    fn a_private_key_is_not_a_public_one() {
-        assert!(Word::PublicKey.accepts("ssh-ed25519 AAAAC3Nza me@here"));
-        assert!(!Word::PublicKey.accepts("-----BEGIN OPENSSH PRIVATE KEY-----"));
+    fn private_key_is_rejected_as_public_key() {
+        assert!(StringFormat::PublicKey.accepts("ssh-ed25519 AAAAC3Nza me@here"));
+        assert!(!StringFormat::PublicKey.accepts("-----BEGIN OPENSSH PRIVATE KEY-----"));
     }
 }

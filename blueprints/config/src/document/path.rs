@@ -1,6 +1,6 @@
-//! Where in a blueprint something is, by the keys that lead to it: `groups.masters.count`.
+//! Key paths into a blueprint, such as `groups.masters.count`.
 //!
-//! Steps borrow from the document, because most paths are walked and never shown.
+//! Steps borrow from the document, because most paths are traversed but never displayed.
 
 use std::fmt::Write as _;
 
@@ -9,9 +9,9 @@ use castrum_model::diagnostic::clip;
 /// One step from a value to a value inside it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step<'a> {
-    /// To the value of this key.
+    /// A map key.
     Key(&'a str),
-    /// To this item of a list, from 0.
+    /// A zero-based list index.
     Item(usize),
 }
 
@@ -27,7 +27,7 @@ impl From<usize> for Step<'_> {
     }
 }
 
-/// The path of these steps, as people write it.
+/// Formats `steps` in dotted notation.
 pub(crate) fn show(steps: &[Step<'_>]) -> String {
     let mut out = String::new();
     for step in steps {
@@ -54,7 +54,7 @@ fn show_key(key: &str) -> String {
     format!("\"{}\"", clip(key))
 }
 
-/// A path, written as its steps.
+/// Builds a path from keys and indexes.
 macro_rules! steps {
     ($($step:expr),* $(,)?) => {
         &[$($crate::document::path::Step::from($step)),*]
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_reads_as_people_write_it() {
+    fn paths_are_shown_in_dotted_notation() {
         assert_eq!(
             show(steps!["groups", "rack", "machines", 2, "address"]),
             "groups.rack.machines[2].address"

@@ -7,34 +7,34 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::Role;
 use castrum_model::network::Port;
-use castrum_model::preflight::Subject;
+use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, Size};
 use serde_json::Value;
 
 use super::fields::BLUEPRINT;
-use super::formats::{gibibytes, mebibytes, port, seconds, state_place};
-use super::scalar::Meaning;
+use super::formats::{gibibytes, mebibytes, parse_state_url, port, seconds};
+use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
-use super::types::{Need, Record, Shape};
-use crate::blueprint::{Access, Limits, OwnCheck, PreflightChoice, StackChoice, StatePlace};
+use super::types::{Presence, Record, Shape};
+use crate::blueprint::{Access, CustomCheck, Limits, PreflightConfig, StackConfig, StateBackendConfig};
 
 /// A blueprint as written.
 #[derive(Debug, Clone)]
-pub(crate) struct Written {
+pub(crate) struct RawBlueprint {
     pub(crate) name: Option<String>,
-    pub(crate) sites: Vec<WrittenSite>,
-    pub(crate) groups: Vec<WrittenGroup>,
-    pub(crate) stack: StackChoice,
-    pub(crate) checks: Vec<(String, Option<OwnCheck>)>,
-    pub(crate) preflight: PreflightChoice,
+    pub(crate) sites: Vec<RawSite>,
+    pub(crate) groups: Vec<RawGroup>,
+    pub(crate) stack: StackConfig,
+    pub(crate) checks: Vec<(String, Option<CustomCheck>)>,
+    pub(crate) preflight: PreflightConfig,
     pub(crate) limits: Limits,
     pub(crate) access: Access,
-    pub(crate) state: Given<StatePlace>,
+    pub(crate) state: FieldValue<StateBackendConfig>,
 }
 
 /// A site as written.
 #[derive(Debug, Clone)]
-pub(crate) struct WrittenSite {
+pub(crate) struct RawSite {
     pub(crate) name: String,
     pub(crate) provider: Option<String>,
     pub(crate) settings: BTreeMap<String, Value>,
@@ -42,28 +42,28 @@ pub(crate) struct WrittenSite {
 
 /// A group as written.
 #[derive(Debug, Clone)]
-pub(crate) struct WrittenGroup {
+pub(crate) struct RawGroup {
     pub(crate) name: String,
     pub(crate) role: Option<Role>,
-    pub(crate) site: Given<String>,
-    pub(crate) count: Given<u32>,
+    pub(crate) site: FieldValue<String>,
+    pub(crate) count: FieldValue<u32>,
     pub(crate) size: Size,
     pub(crate) disks: Vec<Option<Disk>>,
     pub(crate) zones: Vec<String>,
     pub(crate) open_ports: Vec<Option<Port>>,
     pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) machines: Given<Vec<Option<ExistingMachine>>>,
+    pub(crate) machines: FieldValue<Vec<Option<ExistingMachine>>>,
 }
 
-/// A value that may be left out.
+/// An optional field that may also be invalid.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Given<T> {
-    /// It was left out.
-    No,
-    /// It is there and wrong, which has been reported.
-    Unusable,
-    /// It is there.
-    Yes(T),
+pub(crate) enum FieldValue<T> {
+    /// The field is omitted.
+    Absent,
+    /// The field is invalid, and the error has been reported.
+    Invalid,
+    /// The field is valid.
+    Valid(T),
 }
 
 /// A record in the tree: its fields by key, with the table's defaults.
@@ -80,9 +80,9 @@ impl<'a> View<'a> {
 
     /// The text of a scalar field, or else its default.
     fn text(self, key: &str) -> Option<&'a str> {
-        match (self.node(key).map(|node| &node.kind), self.record.field(key)?.need) {
+        match (self.node(key).map(|node| &node.kind), self.record.field(key)?.presence) {
             (Some(Kind::Scalar(text, _)), _) => Some(text),
-            (None, Need::Default(text)) => Some(text),
+            (None, Presence::Default(text)) => Some(text),
             _ => None,
         }
     }
@@ -99,11 +99,11 @@ impl<'a> View<'a> {
         self.read(key, number)
     }
 
-    /// An optional scalar field, told apart from a wrong one.
-    fn given<T>(self, key: &str, parse: impl FnOnce(&str) -> Option<T>) -> Given<T> {
+    /// Parses an optional scalar field, distinguishing absent from invalid.
+    fn optional<T>(self, key: &str, parse: impl FnOnce(&str) -> Option<T>) -> FieldValue<T> {
         match self.node(key) {
-            None => Given::No,
-            Some(_) => self.read(key, parse).map_or(Given::Unusable, Given::Yes),
+            None => FieldValue::Absent,
+            Some(_) => self.read(key, parse).map_or(FieldValue::Invalid, FieldValue::Valid),
         }
     }
 
@@ -114,7 +114,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The record that each value of a map or list is.
+    /// Returns a view of each record in the map or list at `key`.
     fn views(self, key: &str, nodes: impl Iterator<Item = &'a Node>) -> Vec<View<'a>> {
         let record = self.record.field(key).and_then(|field| field.shape.inner().1).unwrap_or(self.record);
         nodes.map(|node| View { record, node: Some(node) }).collect()
@@ -140,20 +140,20 @@ impl<'a> View<'a> {
     }
 }
 
-/// The blueprint that `root` holds.
-pub(crate) fn read(root: Option<&Node>) -> Written {
+/// Converts the YAML tree to a `RawBlueprint`.
+pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
     let view = View { record: &BLUEPRINT, node: root };
-    let sites = view.named("sites").into_iter().map(|(name, site)| WrittenSite {
+    let sites = view.named("sites").into_iter().map(|(name, site)| RawSite {
         name,
         provider: site.owned("provider"),
         settings: site.map("settings", value),
     });
     let stack = view.record("stack");
-    Written {
+    RawBlueprint {
         name: view.owned("name"),
         sites: sites.collect(),
         groups: view.named("groups").into_iter().map(|(name, group)| read_group(name, group)).collect(),
-        stack: StackChoice {
+        stack: StackConfig {
             name: stack.owned("name").unwrap_or_default(),
             release: stack.owned("release"),
             releases: stack.map("componentReleases", |release| value(release)?.as_str().map(str::to_owned)),
@@ -167,7 +167,7 @@ pub(crate) fn read(root: Option<&Node>) -> Written {
             }),
         },
         checks: view.named("checks").into_iter().map(|(name, check)| (name, read_check(check))).collect(),
-        preflight: PreflightChoice {
+        preflight: PreflightConfig {
             ignored: view
                 .record("preflight")
                 .list("ignore")
@@ -177,16 +177,16 @@ pub(crate) fn read(root: Option<&Node>) -> Written {
         limits: read_limits(view.record("rollout"), view.record("timeouts")),
         access: Access { authorized_keys: view.record("access").texts("authorizedKeys") },
         state: match view.node("state") {
-            None => Given::No,
-            Some(_) => read_state(view.record("state")).map_or(Given::Unusable, Given::Yes),
+            None => FieldValue::Absent,
+            Some(_) => read_state(view.record("state")).map_or(FieldValue::Invalid, FieldValue::Valid),
         },
     }
 }
 
-fn read_check(check: View<'_>) -> Option<OwnCheck> {
+fn read_check(check: View<'_>) -> Option<CustomCheck> {
     let roles = check.list("roles").map(|node| node.text().and_then(role));
     let roles: BTreeSet<Role> = roles.collect::<Option<_>>()?;
-    Some(OwnCheck {
+    Some(CustomCheck {
         description: check.owned("description")?,
         run: check.owned("run")?,
         roles: if check.node("roles").is_some() { roles } else { Role::ALL.into() },
@@ -199,13 +199,13 @@ fn role(text: &str) -> Option<Role> {
     Role::ALL.into_iter().find(|role| role.as_str() == text)
 }
 
-fn subject(text: &str) -> Option<Subject> {
-    Subject::ALL.into_iter().find(|subject| subject.as_str() == text)
+fn subject(text: &str) -> Option<PreflightCategory> {
+    PreflightCategory::ALL.into_iter().find(|subject| subject.as_str() == text)
 }
 
-fn read_state(state: View<'_>) -> Option<StatePlace> {
-    let (store, bucket, prefix) = state_place(state.text("url")?)?;
-    Some(StatePlace {
+fn read_state(state: View<'_>) -> Option<StateBackendConfig> {
+    let (store, bucket, prefix) = parse_state_url(state.text("url")?)?;
+    Some(StateBackendConfig {
         store,
         bucket: bucket.to_owned(),
         prefix: prefix.to_owned(),
@@ -215,22 +215,22 @@ fn read_state(state: View<'_>) -> Option<StatePlace> {
     })
 }
 
-fn read_group(name: String, group: View<'_>) -> WrittenGroup {
+fn read_group(name: String, group: View<'_>) -> RawGroup {
     let size = group.record("size");
     let machines = match group.node("machines").map(|node| &node.kind) {
-        None => Given::No,
+        None => FieldValue::Absent,
         Some(Kind::List(..)) => {
             let machines = group.views("machines", group.list("machines"));
-            Given::Yes(machines.into_iter().map(read_machine).collect())
+            FieldValue::Valid(machines.into_iter().map(read_machine).collect())
         }
-        Some(_) => Given::Unusable,
+        Some(_) => FieldValue::Invalid,
     };
     let disks = group.views("disks", group.list("disks")).into_iter();
-    WrittenGroup {
+    RawGroup {
         name,
         role: group.read("role", role),
-        site: group.given("site", |text| Some(text.to_owned())),
-        count: group.given("count", number),
+        site: group.optional("site", |text| Some(text.to_owned())),
+        count: group.optional("count", number),
         size: Size {
             cpus: size.number("cpus").unwrap_or(0),
             memory_mib: size.read("memory", mebibytes).unwrap_or(0),
@@ -261,38 +261,38 @@ fn read_limits(rollout: View<'_>, timeouts: View<'_>) -> Limits {
     let defaults = Limits::default();
     Limits {
         boot_seconds: timeouts.read("boot", seconds).unwrap_or(defaults.boot_seconds),
-        settle_seconds: timeouts.read("ready", seconds).unwrap_or(defaults.settle_seconds),
-        silence_seconds: timeouts.read("heartbeat", seconds).unwrap_or(defaults.silence_seconds),
+        ready_seconds: timeouts.read("ready", seconds).unwrap_or(defaults.ready_seconds),
+        heartbeat_seconds: timeouts.read("heartbeat", seconds).unwrap_or(defaults.heartbeat_seconds),
         drain_seconds: timeouts.read("drain", seconds).unwrap_or(defaults.drain_seconds),
-        agents_at_once: rollout.number("maxUnavailable").unwrap_or(defaults.agents_at_once),
-        canary_seconds: rollout.read("minReady", seconds).unwrap_or(defaults.canary_seconds),
-        public_minimum: rollout.number("minAvailable"),
+        max_unavailable: rollout.number("maxUnavailable").unwrap_or(defaults.max_unavailable),
+        min_ready_seconds: rollout.read("minReady", seconds).unwrap_or(defaults.min_ready_seconds),
+        min_available: rollout.number("minAvailable"),
     }
 }
 
 fn number(text: &str) -> Option<u32> {
-    match Meaning::of_plain(text) {
-        Meaning::Integer(value) => u32::try_from(value).ok(),
+    match ScalarValue::from_plain(text) {
+        ScalarValue::Integer(value) => u32::try_from(value).ok(),
         _ => None,
     }
 }
 
-/// A node as plain data; `None` if something in it was refused.
+/// Converts a node to JSON. Returns `None` if it contains unsupported YAML.
 pub(crate) fn value(node: &Node) -> Option<Value> {
     Some(match &node.kind {
-        Kind::Refused => return None,
+        Kind::Rejected => return None,
         Kind::List(items, _) => Value::Array(items.iter().map(value).collect::<Option<_>>()?),
         Kind::Map(entries, _) => {
             let entries = entries.iter().map(|entry| Some((entry.key.to_string(), value(&entry.value)?)));
             Value::Object(entries.collect::<Option<_>>()?)
         }
-        Kind::Scalar(text, _) => match node.meaning()? {
-            Meaning::Null => Value::Null,
-            Meaning::Bool(value) => value.into(),
-            Meaning::Integer(value) => value.into(),
-            Meaning::Unsigned(value) => value.into(),
-            Meaning::Float(value) => serde_json::Number::from_f64(value)?.into(),
-            Meaning::Text => Value::String(text.to_string()),
+        Kind::Scalar(text, _) => match node.scalar_value()? {
+            ScalarValue::Null => Value::Null,
+            ScalarValue::Bool(value) => value.into(),
+            ScalarValue::Integer(value) => value.into(),
+            ScalarValue::Unsigned(value) => value.into(),
+            ScalarValue::Float(value) => serde_json::Number::from_f64(value)?.into(),
+            ScalarValue::Text => Value::String(text.to_string()),
         },
     })
 }

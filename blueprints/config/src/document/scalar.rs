@@ -1,25 +1,25 @@
-//! What a scalar of YAML means by the core schema (YAML 1.2.2, section 10.3): one reading, whoever asks.
+//! Resolves the type of a YAML scalar according to the core schema (YAML 1.2.2, section 10.3).
 
-/// A scalar, read.
+/// The resolved type and value of a scalar.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Meaning {
-    /// Nothing: `null`, `~` or no text at all.
+pub(crate) enum ScalarValue {
+    /// `null`, `~` or an empty value.
     Null,
     /// `true` or `false`.
     Bool(bool),
     /// A whole number.
     Integer(i64),
-    /// A whole number that only fits without a sign.
+    /// An integer that exceeds `i64`.
     Unsigned(u64),
-    /// Any other number, infinity and not-a-number included.
+    /// Any other number, including infinity and NaN.
     Float(f64),
     /// Text.
     Text,
 }
 
-impl Meaning {
-    /// The meaning of an unquoted scalar.
-    pub(crate) fn of_plain(text: &str) -> Self {
+impl ScalarValue {
+    /// Resolves an unquoted scalar.
+    pub(crate) fn from_plain(text: &str) -> Self {
         match text {
             "" | "~" | "null" | "Null" | "NULL" => return Self::Null,
             "true" | "True" | "TRUE" => return Self::Bool(true),
@@ -33,7 +33,7 @@ impl Meaning {
         integer(text).or_else(|| float(text)).unwrap_or(Self::Text)
     }
 
-    /// What people call it, for messages.
+    /// Describes the type for error messages.
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Null => "nothing",
@@ -44,41 +44,41 @@ impl Meaning {
     }
 }
 
-fn integer(text: &str) -> Option<Meaning> {
+fn integer(text: &str) -> Option<ScalarValue> {
     let digits_of = |prefix: &str, radix: u32| {
         let digits = text.strip_prefix(prefix)?;
         let all = !digits.is_empty() && digits.chars().all(|c| c.is_digit(radix));
         all.then(|| u64::from_str_radix(digits, radix).ok()).flatten()
     };
     if let Some(value) = digits_of("0x", 16).or_else(|| digits_of("0o", 8)) {
-        return Some(i64::try_from(value).map_or(Meaning::Unsigned(value), Meaning::Integer));
+        return Some(i64::try_from(value).map_or(ScalarValue::Unsigned(value), ScalarValue::Integer));
     }
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
     if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
-    let signed = text.parse().ok().map(Meaning::Integer);
-    signed.or_else(|| text.parse().ok().map(Meaning::Unsigned))
+    let signed = text.parse().ok().map(ScalarValue::Integer);
+    signed.or_else(|| text.parse().ok().map(ScalarValue::Unsigned))
 }
 
-fn float(text: &str) -> Option<Meaning> {
+fn float(text: &str) -> Option<ScalarValue> {
     let (sign, body) = match text.as_bytes()[0] {
         b'-' => (-1.0, &text[1..]),
         b'+' => (1.0, &text[1..]),
         _ => (1.0, text),
     };
     match body {
-        ".inf" | ".Inf" | ".INF" => return Some(Meaning::Float(sign * f64::INFINITY)),
-        ".nan" | ".NaN" | ".NAN" if body == text => return Some(Meaning::Float(f64::NAN)),
+        ".inf" | ".Inf" | ".INF" => return Some(ScalarValue::Float(sign * f64::INFINITY)),
+        ".nan" | ".NaN" | ".NAN" if body == text => return Some(ScalarValue::Float(f64::NAN)),
         _ => {}
     }
-    let ours = |b: u8| b.is_ascii_digit() || matches!(b, b'.' | b'e' | b'E' | b'+' | b'-');
+    let is_float_char = |b: u8| b.is_ascii_digit() || matches!(b, b'.' | b'e' | b'E' | b'+' | b'-');
     let begins = body.bytes().next().is_some_and(|b| b.is_ascii_digit())
         || (body.len() > 1 && body.starts_with('.') && body.as_bytes()[1].is_ascii_digit());
-    if !begins || !body.bytes().all(ours) {
+    if !begins || !body.bytes().all(is_float_char) {
         return None;
     }
-    body.parse::<f64>().ok().map(|value| Meaning::Float(sign * value))
+    body.parse::<f64>().ok().map(|value| ScalarValue::Float(sign * value))
 }
 
 #[cfg(test)]
@@ -86,31 +86,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_scalars_mean_what_the_core_schema_says() {
+    fn plain_scalars_follow_the_core_schema() {
         let cases = [
-            ("", Meaning::Null),
-            ("~", Meaning::Null),
-            ("True", Meaning::Bool(true)),
-            ("yes", Meaning::Text),
-            ("12", Meaning::Integer(12)),
-            ("-12", Meaning::Integer(-12)),
-            ("+7", Meaning::Integer(7)),
-            ("0x1F", Meaning::Integer(31)),
-            ("0o17", Meaning::Integer(15)),
-            ("18446744073709551615", Meaning::Unsigned(u64::MAX)),
-            ("1.5e3", Meaning::Float(1500.0)),
-            (".5", Meaning::Float(0.5)),
-            ("-.inf", Meaning::Float(f64::NEG_INFINITY)),
-            ("1_000", Meaning::Text),
-            ("4GiB", Meaning::Text),
-            ("10.0.0.1", Meaning::Text),
-            ("-", Meaning::Text),
-            (".", Meaning::Text),
-            ("1e", Meaning::Text),
+            ("", ScalarValue::Null),
+            ("~", ScalarValue::Null),
+            ("True", ScalarValue::Bool(true)),
+            ("yes", ScalarValue::Text),
+            ("12", ScalarValue::Integer(12)),
+            ("-12", ScalarValue::Integer(-12)),
+            ("+7", ScalarValue::Integer(7)),
+            ("0x1F", ScalarValue::Integer(31)),
+            ("0o17", ScalarValue::Integer(15)),
+            ("18446744073709551615", ScalarValue::Unsigned(u64::MAX)),
+            ("1.5e3", ScalarValue::Float(1500.0)),
+            (".5", ScalarValue::Float(0.5)),
+            ("-.inf", ScalarValue::Float(f64::NEG_INFINITY)),
+            ("1_000", ScalarValue::Text),
+            ("4GiB", ScalarValue::Text),
+            ("10.0.0.1", ScalarValue::Text),
+            ("-", ScalarValue::Text),
+            (".", ScalarValue::Text),
+            ("1e", ScalarValue::Text),
         ];
         for (text, meaning) in cases {
-            assert_eq!(Meaning::of_plain(text), meaning, "{text}");
+            assert_eq!(ScalarValue::from_plain(text), meaning, "{text}");
         }
-        assert!(matches!(Meaning::of_plain(".nan"), Meaning::Float(value) if value.is_nan()));
+        assert!(matches!(ScalarValue::from_plain(".nan"), ScalarValue::Float(value) if value.is_nan()));
     }
 }

@@ -1,4 +1,4 @@
-//! The text of a blueprint in which groups have other numbers of nodes, and all else is as its author wrote it.
+//! Edits the node counts of groups in a blueprint's text and leaves everything else unchanged.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +7,26 @@ use castrum_model::diagnostic::did_you_mean;
 use super::Document;
 use super::tree::{Entry, Kind, Node};
 
-/// Why a group has no other number of nodes.
+/// The reason why a group cannot be scaled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScaleError {
     /// There is no such group.
     #[error("the blueprint has no group `{group}`")]
     NoGroup {
-        /// The name.
+        /// The requested group name.
         group: String,
-        /// What may have been meant.
+        /// A suggestion for the intended group.
         hint: Option<String>,
     },
-    /// Its machines exist already, and are listed.
-    #[error("the group `{group}` has as many nodes as it lists machines")]
+    /// The group lists existing hosts, which determine its size.
+    #[error("group `{group}` cannot be scaled, because its `machines` list determines its size")]
     Listed {
         /// The group.
         group: String,
     },
 }
 
-/// The text of a document that is valid, in which each group of `counts` has that number of nodes.
+/// Returns the text of a valid document with each group in `counts` set to that node count.
 pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<String, ScaleError> {
     let groups = document.root.as_ref().and_then(|root| root.entry("groups"));
     let groups = groups.map(|entry| entry.value.entries()).unwrap_or_default();
@@ -42,14 +42,14 @@ pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<Str
         edits.extend(edit(document, &group.value, *count));
     }
     let mut text = document.source.text.clone();
-    // From the end, so that places before stay where they are.
+    // Apply the edits back to front, so that earlier offsets stay valid.
     for ((start, end), new) in edits.into_iter().rev() {
         text.replace_range(start..end, &new);
     }
     Ok(text)
 }
 
-/// Which stretch of the text is replaced, and by what.
+/// Returns the byte range to replace and its replacement.
 fn edit(document: &Document, group: &Node, count: u32) -> Option<((usize, usize), String)> {
     if let Some(Entry { value, .. }) = group.entry("count") {
         return Some(((value.span.start, value.span.end), count.to_string()));
@@ -82,14 +82,14 @@ groups:
   listed: { role: agent, machines: [{ address: a }] }
 ";
 
-    fn to(counts: &[(&str, u32)]) -> Result<String, ScaleError> {
+    fn scale_to(counts: &[(&str, u32)]) -> Result<String, ScaleError> {
         let counts = counts.iter().map(|(group, count)| ((*group).to_owned(), *count)).collect();
         scaled(&read("a.yaml", TEXT.as_bytes()), &counts)
     }
 
     #[test]
     fn only_the_numbers_change_and_comments_stay() {
-        let text = to(&[("agents", 12), ("masters", 5), ("edges", 2), ("flow", 7)]).expect("scaled");
+        let text = scale_to(&[("agents", 12), ("masters", 5), ("edges", 2), ("flow", 7)]).expect("scaled");
         let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
         let (before, after) = (lines(TEXT), lines(&text));
         let new: Vec<&String> = after.iter().filter(|line| !before.contains(line)).collect();
@@ -104,7 +104,7 @@ groups:
         );
         assert_eq!(after.len(), before.len() + 1);
         assert!(text.contains("    # Seen from outside.\n    count: 2\n    role: public-agent\n"), "{text}");
-        assert_eq!(to(&[]).expect("nothing to do"), TEXT);
+        assert_eq!(scale_to(&[]).expect("nothing to do"), TEXT);
         let again = read("a.yaml", text.as_bytes()).data().expect("YAML");
         assert_eq!(
             (&again["groups"]["agents"]["count"], &again["groups"]["edges"]["count"]),
@@ -113,9 +113,11 @@ groups:
     }
 
     #[test]
-    fn what_cannot_be_scaled_is_said_with_what_may_have_been_meant() {
-        let Err(ScaleError::NoGroup { group, hint }) = to(&[("agent", 2)]) else { panic!("there is none") };
+    fn unknown_groups_and_groups_of_existing_hosts_cannot_be_scaled() {
+        let Err(ScaleError::NoGroup { group, hint }) = scale_to(&[("agent", 2)]) else {
+            panic!("expected `NoGroup`")
+        };
         assert!(group == "agent" && hint.is_some_and(|hint| hint.contains("agents")));
-        assert_eq!(to(&[("listed", 2)]), Err(ScaleError::Listed { group: "listed".to_owned() }));
+        assert_eq!(scale_to(&[("listed", 2)]), Err(ScaleError::Listed { group: "listed".to_owned() }));
     }
 }

@@ -1,15 +1,15 @@
-//! The JSON Schema of a blueprint, for editors, made from the table of fields.
+//! Generates the blueprint's JSON Schema, for editors, from the field table.
 //!
-//! It cannot say what takes two values to judge; everything else it refuses as the reader does.
+//! The schema cannot express cross-field rules. Otherwise it rejects the same input as the parser.
 
 use serde_json::{Map as Object, Value, json};
 
 use super::fields::BLUEPRINT;
 use super::source::Source;
-use super::types::{Field, Need, Record, Shape};
-use super::{Found, raw, tree};
+use super::types::{Field, Presence, Record, Shape};
+use super::{DiagnosticCollector, raw, tree};
 
-/// The schema as it is committed: JSON with a line break at its end.
+/// Returns the schema as committed to the repository: pretty-printed JSON with a trailing newline.
 pub fn text() -> String {
     format!("{:#}\n", schema())
 }
@@ -19,7 +19,7 @@ pub fn schema() -> Value {
     let mut schema = record(&BLUEPRINT);
     if let Value::Object(object) = &mut schema {
         object.insert("$schema".to_owned(), json!("https://json-schema.org/draft/2020-12/schema"));
-        object.insert("title".to_owned(), json!("A blueprint of Castrum"));
+        object.insert("title".to_owned(), json!("Castrum blueprint"));
         object.insert("description".to_owned(), json!("One file declares one cluster."));
     }
     schema
@@ -28,8 +28,12 @@ pub fn schema() -> Value {
 fn record(record: &Record) -> Value {
     let properties: Object<String, Value> =
         record.fields.iter().map(|field| (field.key.to_owned(), property(field))).collect();
-    let required: Vec<&str> =
-        record.fields.iter().filter(|field| field.need == Need::Required).map(|field| field.key).collect();
+    let required: Vec<&str> = record
+        .fields
+        .iter()
+        .filter(|field| field.presence == Presence::Required)
+        .map(|field| field.key)
+        .collect();
     let mut schema = json!({ "type": "object", "additionalProperties": false, "properties": properties });
     if !required.is_empty() {
         schema["required"] = json!(required);
@@ -39,30 +43,30 @@ fn record(record: &Record) -> Value {
 
 fn property(field: &Field) -> Value {
     let mut schema = shape(&field.shape);
-    let about = match field.need {
-        Need::Optional(otherwise) => format!("{} If left out: {otherwise}.", field.about),
-        _ => field.about.to_owned(),
+    let description = match field.presence {
+        Presence::Optional(otherwise) => format!("{} If omitted: {otherwise}.", field.description),
+        _ => field.description.to_owned(),
     };
-    schema["description"] = json!(about);
+    schema["description"] = json!(description);
     schema["examples"] = json!([data(field.example)]);
-    if let Need::Default(value) = field.need {
+    if let Presence::Default(value) = field.presence {
         schema["default"] = data(value);
     }
     schema
 }
 
-fn shape(of: &Shape) -> Value {
-    match of {
+fn shape(value_shape: &Shape) -> Value {
+    match value_shape {
         Shape::Text(word) => json!({ "type": "string", "pattern": word.pattern() }),
-        Shape::Integer(least, most) => json!({ "type": "integer", "minimum": least, "maximum": most }),
+        Shape::Integer(min, max) => json!({ "type": "integer", "minimum": min, "maximum": max }),
         Shape::Choice(words) => json!({ "type": "string", "enum": words }),
         Shape::Record(inner) => record(inner),
         Shape::Map(map) => {
-            let keys = json!({ "pattern": map.form.pattern() });
+            let keys = json!({ "pattern": map.key_format.pattern() });
             let mut schema =
                 json!({ "type": "object", "propertyNames": keys, "additionalProperties": shape(map.value) });
-            if map.least > 0 {
-                schema["minProperties"] = json!(map.least);
+            if map.min_entries > 0 {
+                schema["minProperties"] = json!(map.min_entries);
             }
             schema
         }
@@ -71,8 +75,8 @@ fn shape(of: &Shape) -> Value {
     }
 }
 
-/// A value of the table as plain data.
+/// Converts a YAML snippet from the field table to JSON.
 fn data(yaml: &str) -> Value {
-    let root = tree::build(&Source::new("", yaml), &mut Found::default());
+    let root = tree::build(&Source::new("", yaml), &mut DiagnosticCollector::default());
     root.as_ref().and_then(raw::value).unwrap_or_default()
 }

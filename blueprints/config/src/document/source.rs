@@ -1,53 +1,53 @@
 //! The source text of a blueprint: maps offsets to lines and columns, and cuts redacted excerpts for diagnostics.
 
-use castrum_model::diagnostic::{names_a_user, shown};
+use castrum_model::diagnostic::{has_url_credentials, sanitize_char};
 
-/// How much of a long line is shown.
+/// The maximum length of an excerpt, in characters.
 const EXCERPT_CHARS: usize = 110;
 
-/// A stretch of the text, in bytes.
+/// A byte range in the source text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Span {
-    /// Where it begins.
+    /// The start offset.
     pub(crate) start: usize,
-    /// Where it has ended.
+    /// The end offset, exclusive.
     pub(crate) end: usize,
 }
 
 impl Span {
-    /// The empty stretch at `offset`.
+    /// The empty span at `offset`.
     pub(crate) fn at(offset: usize) -> Self {
         Self { start: offset, end: offset }
     }
 }
 
-/// A file's name and text, with the beginnings of its lines.
+/// A file's name and text, with the offsets of its lines.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
-    /// The name under which findings speak of it.
+    /// The file name shown in diagnostics.
     pub(crate) file: String,
     /// The text, without a byte order mark.
     pub(crate) text: String,
     lines: Vec<usize>,
 }
 
-/// What is shown of the text around a place.
+/// The source text shown for a diagnostic.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Excerpt {
     /// The line, from 1.
     pub(crate) line: usize,
     /// The column in characters, from 1.
     pub(crate) column: usize,
-    /// The line itself; of a long line, what is around the place.
+    /// The line, or the part around the span if the line is long.
     pub(crate) text: String,
-    /// How many characters of `text` are before the place.
+    /// The offset of the span in `text`, in characters.
     pub(crate) caret: usize,
-    /// How many characters of `text` the place covers; at least 1.
+    /// The width of the span in `text`, in characters. At least 1.
     pub(crate) width: usize,
 }
 
 impl Source {
-    /// The text of `file`.
+    /// Indexes the lines of `text`, the contents of `file`.
     pub(crate) fn new(file: &str, text: &str) -> Self {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text).to_owned();
         let bytes = text.as_bytes();
@@ -81,23 +81,23 @@ impl Source {
         self.text.get(span.start..span.end).unwrap_or("")
     }
 
-    /// What to show for `span`.
+    /// Returns the excerpt for `span`.
     pub(crate) fn excerpt(&self, span: Span) -> Excerpt {
         let line = self.line(span.start);
-        let whole = self.line_text(line);
+        let line_text = self.line_text(line);
         let before = self.indent(span.start);
         let covered = self.slice(span).split(['\n', '\r']).next().unwrap_or("").trim_end().chars().count();
-        // Private keys and passwords are never repeated, wherever somebody pasted one.
-        if whole.contains("PRIVATE KEY") || names_a_user(whole) {
+        // Never echo a line that may contain a private key or a password.
+        if line_text.contains("PRIVATE KEY") || has_url_credentials(line_text) {
             let text = "(this line is not shown)".to_owned();
             return Excerpt { line, column: before + 1, text, caret: 0, width: 1 };
         }
-        let fits = whole.chars().nth(EXCERPT_CHARS).is_none() || before <= EXCERPT_CHARS * 2 / 3;
+        let fits = line_text.chars().nth(EXCERPT_CHARS).is_none() || before <= EXCERPT_CHARS * 2 / 3;
         let skipped = if fits { 0 } else { before - EXCERPT_CHARS / 3 };
-        let text: String = whole.chars().skip(skipped).take(EXCERPT_CHARS).map(shown).collect();
+        let text: String = line_text.chars().skip(skipped).take(EXCERPT_CHARS).map(sanitize_char).collect();
         let caret = before - skipped;
-        let room = text.chars().count().saturating_sub(caret);
-        Excerpt { line, column: before + 1, text, caret, width: covered.min(room).max(1) }
+        let remaining = text.chars().count().saturating_sub(caret);
+        Excerpt { line, column: before + 1, text, caret, width: covered.min(remaining).max(1) }
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn lines_and_columns_count_characters() {
         let source = Source::new("f", "a: ä\r\nbb: x\rc: y\n");
-        let at = |what: &str| source.text.find(what).expect("in the text");
+        let at = |needle: &str| source.text.find(needle).expect("in the text");
         assert_eq!((source.line(at("x")), source.indent(at("x"))), (2, 4));
         assert_eq!((source.line(at("y")), source.indent(at("y"))), (3, 3));
         assert_eq!(source.line_text(1), "a: ä");
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_is_shown_around_the_place() {
+    fn long_line_is_cut_around_the_span() {
         let source = Source::new("f", &format!("{}HERE{}", "x".repeat(500_000), "y".repeat(500_000)));
         let excerpt = source.excerpt(Span { start: 500_000, end: 500_004 });
         assert_eq!(excerpt.column, 500_001);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_private_key_is_not_repeated() {
+    fn private_key_is_redacted_from_excerpts() {
         let source = Source::new("f", "key: -----BEGIN OPENSSH PRIVATE KEY-----\n");
         assert!(!source.excerpt(Span { start: 5, end: 20 }).text.contains("BEGIN"));
     }

@@ -1,16 +1,16 @@
-//! Reading finds everything that is wrong at once, each with its place.
+//! Tests that the parser, the JSON schema and `explain` agree with the field table.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::explain::explain;
 use super::fields::{self, BLUEPRINT};
-use super::formats::Word;
-use super::types::{Field, Need, Record, Shape};
+use super::formats::StringFormat;
+use super::types::{Field, Presence, Record, Shape};
 use super::*;
 use crate::check::check;
 
-/// A blueprint in which every field of the table is there, with its example.
+/// Builds a blueprint that sets every field in the table to its example.
 fn full(record: &Record) -> Value {
     let entry = |field: &Field| (field.key.to_owned(), full_value(field));
     Value::Object(record.fields.iter().map(entry).collect())
@@ -31,12 +31,12 @@ fn example(field: &Field) -> Value {
     read("example", format!("x: {}\n", field.example).as_bytes()).data().expect("an example")["x"].clone()
 }
 
-/// JSON is YAML.
+/// Parses `data` as a blueprint. JSON is valid YAML.
 fn findings_of(data: &Value) -> Findings {
     read("test", format!("{data:#}").as_bytes()).findings()
 }
 
-/// `data` with what is at a path of the table changed by `change`, which gets the object and the key.
+/// Returns a copy of `data` modified at `path`. `change` receives the parent object and the key.
 fn changed(data: &Value, path: &str, change: impl Fn(&mut Value, &str)) -> Value {
     let mut data = data.clone();
     let (parents, key) = path.rsplit_once('.').unwrap_or(("", path));
@@ -57,7 +57,7 @@ fn validator() -> jsonschema::Validator {
 }
 
 #[test]
-fn every_example_of_the_table_is_right() {
+fn every_field_example_is_valid() {
     let data = full(&BLUEPRINT);
     assert_eq!(findings_of(&data).list, []);
     assert!(validator().is_valid(&data), "{:?}", validator().validate(&data));
@@ -69,9 +69,9 @@ fn every_example_of_the_table_is_right() {
 }
 
 #[test]
-fn every_default_of_the_table_is_right() {
+fn every_field_default_is_valid() {
     for (path, field) in fields::all() {
-        let Need::Default(default) = field.need else { continue };
+        let Presence::Default(default) = field.presence else { continue };
         let value =
             read("default", format!("x: {default}\n").as_bytes()).data().expect("a default")["x"].clone();
         let data = changed(&full(&BLUEPRINT), &path, |object, key| object[key] = value.clone());
@@ -89,16 +89,22 @@ fn every_field_is_in_the_schema_and_explained() {
             at = if step == "NAME" { &at["additionalProperties"] } else { &at["properties"][step] };
             at = if is_list { &at["items"] } else { at };
         }
-        assert!(at["description"].as_str().is_some_and(|text| text.starts_with(field.about)), "{path}: {at}");
+        assert!(
+            at["description"].as_str().is_some_and(|text| text.starts_with(field.description)),
+            "{path}: {at}"
+        );
         let explained = explain(&path).expect("a field");
-        assert_eq!((explained.path.as_str(), explained.about.as_str()), (path.as_str(), field.about));
+        assert_eq!(
+            (explained.path.as_str(), explained.description.as_str()),
+            (path.as_str(), field.description)
+        );
         assert!(explained.render().contains(field.example), "{path}");
         assert!(explain("").expect("the blueprint").fields.iter().any(|inner| inner.path == path), "{path}");
     }
 }
 
 #[test]
-fn every_field_misspelt_is_refused_with_a_hint_by_reader_and_schema() {
+fn parser_and_schema_reject_misspelled_fields() {
     for (path, field) in fields::all() {
         let misspelt = format!("{}s_", field.key);
         let data = changed(&full(&BLUEPRINT), &path, |object, key| {
@@ -114,7 +120,7 @@ fn every_field_misspelt_is_refused_with_a_hint_by_reader_and_schema() {
 }
 
 #[test]
-fn every_field_of_a_wrong_type_is_refused_by_reader_and_schema() {
+fn parser_and_schema_reject_wrong_types() {
     let wrong = [
         json!(null),
         json!(1.5),
@@ -138,8 +144,8 @@ fn every_field_of_a_wrong_type_is_refused_by_reader_and_schema() {
 }
 
 #[test]
-fn every_required_field_is_missed_by_reader_and_schema() {
-    for (path, _) in fields::all().iter().filter(|(_, field)| field.need == Need::Required) {
+fn parser_and_schema_reject_missing_required_fields() {
+    for (path, _) in fields::all().iter().filter(|(_, field)| field.presence == Presence::Required) {
         let data = changed(&full(&BLUEPRINT), path, |object, key| {
             object.as_object_mut().expect("an object").remove(key);
         });
@@ -149,7 +155,7 @@ fn every_required_field_is_missed_by_reader_and_schema() {
     }
 }
 
-/// Every field must reach the blueprint: a field that is read and dropped would be a lie.
+/// Guards against fields that are accepted but then ignored.
 #[test]
 fn every_field_changes_the_blueprint() {
     let base = "
@@ -160,7 +166,7 @@ groups:
   masters: { role: master, count: 3, site: here }
   workers: { role: agent, site: here, disks: [{ size: 1GiB, mount: /a }] }
   old: { role: agent, site: rack, machines: [{ address: h }] }
-checks: { c: { description: It holds., run: c.sh } }
+checks: { c: { description: It passes., run: c.sh } }
 state: { url: \"s3://b/p\" }
 ";
     let blueprint = |text: &str| check(&read("test", text.as_bytes())).expect("a blueprint").blueprint;
@@ -190,7 +196,7 @@ state: { url: \"s3://b/p\" }
         ("stack.release", "groups:", "stack: { release: trixie }\ngroups:"),
         ("stack.componentReleases", "groups:", "stack: { componentReleases: { etcd: trixie } }\ngroups:"),
         ("stack.settings", "groups:", "stack: { settings: { etcd: { a: 1 } } }\ngroups:"),
-        ("checks.NAME.description", "It holds.", "It is so."),
+        ("checks.NAME.description", "It passes.", "It works."),
         ("checks.NAME.run", "c.sh", "d.sh"),
         ("checks.NAME.roles", "c.sh", "c.sh, roles: [agent]"),
         ("checks.NAME.every", "c.sh", "c.sh, every: 7s"),
@@ -220,7 +226,7 @@ state: { url: \"s3://b/p\" }
 }
 
 #[test]
-fn a_path_is_explained_however_it_is_written() {
+fn explain_accepts_every_path_notation() {
     let path = |text: &str| explain(text).expect("a field").path;
     for text in
         ["groups.masters.size.cpus", "groups.size.cpus", "groups.NAME.size.cpus", "groups.*.size.cpus"]
@@ -233,11 +239,11 @@ fn a_path_is_explained_however_it_is_written() {
     assert_eq!(explain("groups.masters.sizes").expect_err("none").hint, "did you mean `size`?");
     assert_eq!(explain("groups.cuont").expect_err("none").hint, "did you mean `count`?");
     assert_eq!(explain("grops").expect_err("none").hint, "did you mean `groups`?");
-    assert!(explain("name.first").expect_err("none").hint.contains("single value"));
+    assert!(explain("name.first").expect_err("none").hint.contains("is a scalar"));
 }
 
 #[test]
-fn the_whole_explanation_is_a_tree() {
+fn explain_output_matches_snapshots() {
     insta::assert_snapshot!("explain-all", explain("").expect("the blueprint").render());
     insta::assert_snapshot!("explain-count", explain("groups.masters.count").expect("a field").render());
     insta::assert_snapshot!("explain-machines", explain("groups.machines").expect("a field").render());
@@ -273,15 +279,16 @@ proptest! {
         bounded(text.as_bytes());
     }
 
-    /// The pattern of the schema never refuses what the reader takes; most refuse the very same.
+    /// The schema's pattern never rejects a value that the parser accepts. For most formats they agree
+    /// exactly.
     #[test]
-    fn patterns_and_readers_agree(word in proptest::sample::select(&Word::ALL[..]), text in "[a-zA-Z0-9_./:@%=+ -]{0,45}|[0-9]{1,6}(s|m|h|GiB|MiB|/tcp|/udp)|(/[a-z._-]{1,4}){1,3}|ssh-rsa [A-Z=]{1,6}( a)?") {
+    fn schema_patterns_and_parsers_agree(word in proptest::sample::select(&StringFormat::ALL[..]), text in "[a-zA-Z0-9_./:@%=+ -]{0,45}|[0-9]{1,6}(s|m|h|GiB|MiB|/tcp|/udp)|(/[a-z._-]{1,4}){1,3}|ssh-rsa [A-Z=]{1,6}( a)?") {
         let schema = json!({ "type": "string", "pattern": word.pattern() });
         let by_schema = jsonschema::is_valid(&schema, &json!(text));
         let by_reader = word.accepts(&text);
-        prop_assert!(by_schema || !by_reader, "{word:?} {text:?}: the schema refuses what is right");
-        let looser = matches!(word, Word::Duration | Word::Port | Word::Address);
-        prop_assert!(by_reader || !by_schema || looser, "{word:?} {text:?}: the schema takes what is wrong");
+        prop_assert!(by_schema || !by_reader, "{word:?} {text:?}: the schema rejects a valid value");
+        let looser = matches!(word, StringFormat::Duration | StringFormat::Port | StringFormat::Address);
+        prop_assert!(by_reader || !by_schema || looser, "{word:?} {text:?}: the schema accepts an invalid value");
     }
 }
 

@@ -1,46 +1,47 @@
-//! A blueprint as a tree of nodes that know their place, built from the events of the YAML parser.
+//! Builds a tree of nodes with source positions from the YAML parser's events.
 //!
-//! Reading by serde would stop at the first wrong value; from a tree everything can be found at once. What blueprints
-//! do without (anchors, aliases, merge keys, tags, directives, several documents) is refused here, and so is everything
-//! that exists to exhaust a reader. The builder keeps its own stack, so depth costs no stack of ours.
+//! Serde would stop at the first invalid value, whereas a tree allows reporting all errors at once. This
+//! module rejects unsupported YAML features (anchors, aliases, merge keys, tags, directives, multiple
+//! documents) and input that exceeds the size limits. The builder uses an explicit stack, so deep nesting
+//! cannot overflow the call stack.
 
 use castrum_model::diagnostic::quote;
 use serde_saphyr::granit_parser::{
     ErrorKind, Event, Parser, ScalarStyle, ScanError, Span as Range, StructureStyle, options,
 };
 
-use super::finding::{Code, Found, Remark};
+use super::finding::{Code, DiagnosticCollector, SpanDiagnostic};
 use super::path::{Step, show};
-use super::scalar::Meaning;
+use super::scalar::ScalarValue;
 use super::source::{Source, Span};
 
 /// How deeply lists and maps may be nested.
-const DEPTH: usize = 32;
-/// How many values there may be; the parser takes about half a microsecond for each.
-const NODES: usize = 60_000;
+const MAX_DEPTH: usize = 32;
+/// The maximum number of values. Parsing takes about half a microsecond per value.
+const MAX_VALUES: usize = 60_000;
 /// How long one value may be, in bytes.
-const SCALAR_BYTES: usize = 64 * 1024;
+const MAX_SCALAR_BYTES: usize = 64 * 1024;
 
-/// A value with its place.
+/// A YAML value with its source position.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    /// Where it is; of a block list or map only the beginning is known.
+    /// The source span. For a block list or map, only the start is known.
     pub(crate) span: Span,
-    /// What it is.
+    /// The node's type and content.
     pub(crate) kind: Kind,
 }
 
-/// What a node is.
+/// The type and content of a YAML node.
 #[derive(Debug, Clone)]
 pub(crate) enum Kind {
-    /// A single value: its text after unquoting, and how it was written.
+    /// A scalar: its unquoted text and its style.
     Scalar(Box<str>, ScalarStyle),
-    /// A list; `true`: written in brackets.
+    /// A list. The flag is `true` for flow style (`[a, b]`).
     List(Vec<Node>, bool),
-    /// A map; `true`: written in braces.
+    /// A map. The flag is `true` for flow style (`{a: b}`).
     Map(Vec<Entry>, bool),
-    /// Something that was refused and reported already.
-    Refused,
+    /// Unsupported YAML that has already been reported.
+    Rejected,
 }
 
 /// A key with its value.
@@ -48,36 +49,36 @@ pub(crate) enum Kind {
 pub(crate) struct Entry {
     /// The key's text after unquoting.
     pub(crate) key: Box<str>,
-    /// Where the key is.
+    /// The span of the key.
     pub(crate) key_span: Span,
     /// The value.
     pub(crate) value: Node,
 }
 
 impl Node {
-    /// What a scalar means; `None` for lists and maps.
-    pub(crate) fn meaning(&self) -> Option<Meaning> {
+    /// Resolves a scalar's type. Returns `None` for lists and maps.
+    pub(crate) fn scalar_value(&self) -> Option<ScalarValue> {
         match &self.kind {
-            Kind::Scalar(text, ScalarStyle::Plain) => Some(Meaning::of_plain(text)),
-            Kind::Scalar(..) => Some(Meaning::Text),
+            Kind::Scalar(text, ScalarStyle::Plain) => Some(ScalarValue::from_plain(text)),
+            Kind::Scalar(..) => Some(ScalarValue::Text),
             _ => None,
         }
     }
 
-    /// The text of a scalar that means text.
+    /// Returns the text of a string scalar.
     pub(crate) fn text(&self) -> Option<&str> {
         match &self.kind {
-            Kind::Scalar(text, _) if self.meaning() == Some(Meaning::Text) => Some(text),
+            Kind::Scalar(text, _) if self.scalar_value() == Some(ScalarValue::Text) => Some(text),
             _ => None,
         }
     }
 
-    /// The items of a list; none if it is not one.
+    /// Returns the items of a list, or an empty slice for other nodes.
     pub(crate) fn items(&self) -> &[Self] {
         if let Kind::List(items, _) = &self.kind { items } else { &[] }
     }
 
-    /// The entries of a map; none if it is not one.
+    /// Returns the entries of a map, or an empty slice for other nodes.
     pub(crate) fn entries(&self) -> &[Entry] {
         if let Kind::Map(entries, _) = &self.kind { entries } else { &[] }
     }
@@ -88,37 +89,38 @@ impl Node {
     }
 }
 
-/// Reads the tree of `source`; `None` if it is not YAML or holds nothing. What is wrong is added to `found`.
-pub(crate) fn build(source: &Source, found: &mut Found) -> Option<Node> {
+/// Builds the tree of `source` and adds errors to `diagnostics`. Returns `None` if the text is empty or not
+/// valid YAML.
+pub(crate) fn build(source: &Source, diagnostics: &mut DiagnosticCollector) -> Option<Node> {
     let mut options = options! {
         disallow_directives: true,
         emit_anchor_events: true,
         emit_unresolved_aliases: true,
-        flow_nesting_limit: DEPTH + 2,
-        block_nesting_limit: DEPTH + 2,
+        flow_nesting_limit: MAX_DEPTH + 2,
+        block_nesting_limit: MAX_DEPTH + 2,
     };
     options.set_emit_comments(false);
-    let mut builder = Builder { source, found, stack: Vec::new(), root: None, nodes: 0, documents: 0 };
+    let mut builder = Builder { source, diagnostics, stack: Vec::new(), root: None, nodes: 0, documents: 0 };
     for event in Parser::new_from_str_with_options(&source.text, options) {
         let (event, range) = match event {
             Ok(event) => event,
             Err(error) => return builder.not_yaml(&error),
         };
-        if !builder.take(event, &range) {
+        if !builder.handle_event(event, &range) {
             return None;
         }
     }
     let root = builder.root.take();
     if root.is_none() {
-        let remark = || Remark::error(Code::MissingKey, Span::at(0), "there is nothing in this file");
-        found.add(source, || remark().hint("`castrum init` writes a blueprint to begin with"));
+        let diagnostic = || SpanDiagnostic::error(Code::MissingKey, Span::at(0), "the file is empty");
+        diagnostics.add(source, || diagnostic().hint("run `castrum init` to create a starter blueprint"));
     }
     root
 }
 
 struct Builder<'a> {
     source: &'a Source,
-    found: &'a mut Found,
+    diagnostics: &'a mut DiagnosticCollector,
     stack: Vec<Frame>,
     root: Option<Node>,
     nodes: usize,
@@ -137,27 +139,27 @@ enum Content {
     Map(Vec<Entry>, Option<Key>),
 }
 
-/// A key whose value has not been read yet; `None`: it was refused, and its value is dropped.
+/// A key that awaits its value. `None` means that the key was rejected, so its value is dropped.
 struct Key(Option<(Box<str>, Span)>);
 
 impl Builder<'_> {
-    /// Takes the next event; `false`: there is no use in reading on.
-    fn take(&mut self, event: Event<'_>, range: &Range) -> bool {
-        if self.found.is_full() {
+    /// Handles the next event. Returns `false` if parsing should stop.
+    fn handle_event(&mut self, event: Event<'_>, range: &Range) -> bool {
+        if self.diagnostics.is_full() {
             return false;
         }
         let span = span_of(range);
         if let Some(tag) = range.tag_span() {
-            self.refuse(span_of(&tag), "tags of YAML", "remove the tag: the type follows from the field");
+            self.reject(span_of(&tag), "YAML tags", "remove the tag: the type follows from the field");
         }
         match event {
             Event::DocumentStart(..) => return self.begin_document(span),
             Event::Anchor(..) => {
-                self.refuse(span, "anchors of YAML", "write the value out wherever it is needed");
+                self.reject(span, "YAML anchors", "write the value out wherever it is needed");
             }
             Event::Alias(_) | Event::UnresolvedAlias(_) => {
-                self.refuse(span, "aliases of YAML", "write the value out wherever it is needed");
-                self.place(Node { span, kind: Kind::Refused });
+                self.reject(span, "YAML aliases", "write the value out wherever it is needed");
+                self.push_node(Node { span, kind: Kind::Rejected });
             }
             Event::Scalar(text, style, ..) => return self.scalar(&text, style, span),
             Event::SequenceStart(style, ..) => return self.open(span, style, Content::List(Vec::new())),
@@ -171,7 +173,7 @@ impl Builder<'_> {
     fn begin_document(&mut self, span: Span) -> bool {
         self.documents += 1;
         if self.documents > 1 {
-            self.refuse(
+            self.reject(
                 span,
                 "several YAML documents in one file",
                 "one file declares one cluster: split it at `---`",
@@ -180,44 +182,45 @@ impl Builder<'_> {
         self.documents == 1
     }
 
-    fn refuse(&mut self, span: Span, what: &str, hint: &str) {
+    fn reject(&mut self, span: Span, feature: &str, hint: &str) {
         let path = self.path();
-        self.found.add(self.source, || {
-            let message = format!("{what} are not allowed in blueprints");
-            Remark::error(Code::YamlFeature, span, message).about(path).hint(hint)
+        self.diagnostics.add(self.source, || {
+            let message = format!("{feature} are not allowed in blueprints");
+            SpanDiagnostic::error(Code::YamlFeature, span, message).with_path(path).hint(hint)
         });
     }
 
     fn too_large(&mut self, span: Span, message: String) -> bool {
         let path = self.path();
-        self.found.add(self.source, || Remark::error(Code::TooLarge, span, message).about(path));
+        self.diagnostics
+            .add(self.source, || SpanDiagnostic::error(Code::TooLarge, span, message).with_path(path));
         false
     }
 
     fn scalar(&mut self, text: &str, style: ScalarStyle, span: Span) -> bool {
-        if text.len() > SCALAR_BYTES {
+        if text.len() > MAX_SCALAR_BYTES {
             let size = text.len() / 1024;
             self.too_large(
                 span,
-                format!("a single value of {size} KiB is more than the {} allowed", SCALAR_BYTES / 1024),
+                format!("a value of {size} KiB exceeds the limit of {} KiB", MAX_SCALAR_BYTES / 1024),
             );
-            self.place(Node { span, kind: Kind::Refused });
+            self.push_node(Node { span, kind: Kind::Rejected });
             return true;
         }
-        // The parser calls a value that is not there `~`.
+        // The parser reports a missing value as `~`.
         let text = if span.start == span.end && style == ScalarStyle::Plain { "" } else { text };
-        self.place(Node { span, kind: Kind::Scalar(text.into(), style) });
+        self.push_node(Node { span, kind: Kind::Scalar(text.into(), style) });
         self.nodes += 1;
-        self.nodes <= NODES || self.too_large(span, format!("there are more than {NODES} values"))
+        self.nodes <= MAX_VALUES || self.too_large(span, format!("there are more than {MAX_VALUES} values"))
     }
 
     fn open(&mut self, span: Span, style: StructureStyle, content: Content) -> bool {
         self.nodes += 1;
-        if self.nodes > NODES {
-            return self.too_large(span, format!("there are more than {NODES} values"));
+        if self.nodes > MAX_VALUES {
+            return self.too_large(span, format!("there are more than {MAX_VALUES} values"));
         }
-        if self.stack.len() >= DEPTH {
-            return self.too_large(span, format!("lists and maps are nested more than {DEPTH} deep"));
+        if self.stack.len() >= MAX_DEPTH {
+            return self.too_large(span, format!("lists and maps are nested more than {MAX_DEPTH} deep"));
         }
         self.stack.push(Frame { span, flow: style == StructureStyle::Flow, content });
         true
@@ -228,16 +231,16 @@ impl Builder<'_> {
         let kind = match content {
             Content::List(items) => Kind::List(items, flow),
             Content::Map(mut entries, _) => {
-                self.refuse_duplicates(&mut entries);
+                self.reject_duplicates(&mut entries);
                 Kind::Map(entries, flow)
             }
         };
         let end = if flow { end.end } else { span.start };
-        self.place(Node { span: Span { start: span.start, end }, kind });
+        self.push_node(Node { span: Span { start: span.start, end }, kind });
     }
 
-    /// Puts a whole node where it belongs: into the open list, or as the open map's next key or value.
-    fn place(&mut self, node: Node) {
+    /// Adds a complete node to the open list, or to the open map as its next key or value.
+    fn push_node(&mut self, node: Node) {
         match self.stack.last_mut().map(|frame| &mut frame.content) {
             None => self.root = Some(node),
             Some(Content::List(items)) => items.push(node),
@@ -255,48 +258,50 @@ impl Builder<'_> {
     }
 
     fn usable_key(&mut self, node: Node) -> Option<(Box<str>, Span)> {
-        let meaning = node.meaning();
+        let resolved = node.scalar_value();
         match node.kind {
             Kind::Scalar(text, ScalarStyle::Plain) if &*text == "<<" => {
-                self.refuse(node.span, "merge keys of YAML", "write the values out wherever they are needed");
+                self.reject(node.span, "YAML merge keys", "write the values out wherever they are needed");
                 None
             }
-            Kind::Scalar(text, _) if meaning != Some(Meaning::Null) => Some((text, node.span)),
-            Kind::Refused => None,
+            Kind::Scalar(text, _) if resolved != Some(ScalarValue::Null) => Some((text, node.span)),
+            Kind::Rejected => None,
             _ => {
                 let path = self.path();
-                self.found.add(self.source, || {
-                    let remark = Remark::error(Code::WrongType, node.span, "a key must be text").about(path);
-                    remark.hint("write `key: value`; a `{{ ... }}` template must be quoted")
+                self.diagnostics.add(self.source, || {
+                    let diagnostic = SpanDiagnostic::error(Code::WrongType, node.span, "a key must be text")
+                        .with_path(path);
+                    diagnostic.hint("write `key: value`; a `{{ ... }}` template must be quoted")
                 });
                 None
             }
         }
     }
 
-    fn refuse_duplicates(&mut self, entries: &mut Vec<Entry>) {
+    fn reject_duplicates(&mut self, entries: &mut Vec<Entry>) {
         let mut order: Vec<usize> = (0..entries.len()).collect();
         order.sort_by(|a, b| (&entries[*a].key, a).cmp(&(&entries[*b].key, b)));
         let repeats = |pair: &&[usize]| entries[pair[0]].key == entries[pair[1]].key;
-        let mut again: Vec<usize> = order.windows(2).filter(repeats).map(|pair| pair[1]).collect();
-        if again.is_empty() {
+        let mut duplicates: Vec<usize> = order.windows(2).filter(repeats).map(|pair| pair[1]).collect();
+        if duplicates.is_empty() {
             return;
         }
-        again.sort_unstable();
+        duplicates.sort_unstable();
         let path = self.path();
-        for at in &again {
+        for at in &duplicates {
             let Entry { key, key_span, .. } = &entries[*at];
             let first = order[order.partition_point(|other| entries[*other].key < *key)];
             let line = self.source.line(entries[first].key_span.start);
-            self.found.add(self.source, || {
-                let message = format!("{} is there twice: first in line {line}", quote(key));
-                Remark::error(Code::DuplicateKey, *key_span, message).about(below(&path, key))
+            self.diagnostics.add(self.source, || {
+                let message = format!("duplicate key {}, first defined on line {line}", quote(key));
+                SpanDiagnostic::error(Code::DuplicateKey, *key_span, message)
+                    .with_path(child_path(&path, key))
             });
         }
         let mut at = 0;
         entries.retain(|_| {
             at += 1;
-            again.binary_search(&(at - 1)).is_err()
+            duplicates.binary_search(&(at - 1)).is_err()
         });
     }
 
@@ -318,24 +323,25 @@ impl Builder<'_> {
         let marker = error.marker();
         let offset = marker.byte_offset().unwrap_or(0).min(self.source.text.len());
         if *error.kind() == ErrorKind::RecursionLimitExceeded {
-            self.too_large(Span::at(offset), format!("lists and maps are nested more than {DEPTH} deep"));
+            self.too_large(Span::at(offset), format!("lists and maps are nested more than {MAX_DEPTH} deep"));
             return None;
         }
         if *error.kind() == ErrorKind::DirectiveDisallowed {
-            self.refuse(Span::at(offset), "directives of YAML", "remove this line");
+            self.reject(Span::at(offset), "YAML directives", "remove this line");
             return None;
         }
         let path = self.path();
-        self.found.add(self.source, || {
-            let message = format!("this is not YAML: {}", error.info());
-            let remark = Remark::error(Code::YamlSyntax, Span::at(offset), message).about(path);
-            remark.maybe_hint(syntax_hint(error.kind()).map(str::to_owned))
+        self.diagnostics.add(self.source, || {
+            let message = format!("invalid YAML: {}", error.info());
+            let diagnostic =
+                SpanDiagnostic::error(Code::YamlSyntax, Span::at(offset), message).with_path(path);
+            diagnostic.maybe_hint(syntax_hint(error.kind()).map(str::to_owned))
         });
         None
     }
 }
 
-fn below(path: &str, key: &str) -> String {
+fn child_path(path: &str, key: &str) -> String {
     join(path, &show(&[Step::Key(key)]))
 }
 
@@ -353,14 +359,14 @@ fn syntax_hint(kind: &ErrorKind) -> Option<&'static str> {
         | ErrorKind::TabInBlockIndentation
         | ErrorKind::TabInIndentation
         | ErrorKind::TabAtBlockScalarStart
-        | ErrorKind::TabInPlainScalar => "indent with spaces; `castrum fmt` uses two a level",
+        | ErrorKind::TabInPlainScalar => "indent with spaces; `castrum fmt` uses two per level",
         ErrorKind::ExpectedBlockMappingKey
         | ErrorKind::InvalidIndentation
         | ErrorKind::SimpleKeyExpected
         | ErrorKind::InvalidSimpleKey
         | ErrorKind::MappingValueNotAllowed
         | ErrorKind::MappingKeyNotAllowed => {
-            "look at the indentation and the `: ` of this line and of the one before; quote text that holds `: `"
+            "check the indentation and the `: ` on this line and the previous one; quote text that contains `: `"
         }
         ErrorKind::UnclosedQuotedScalar => "close the quote",
         ErrorKind::UnclosedFlowCollection { .. }

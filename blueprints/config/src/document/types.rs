@@ -1,45 +1,45 @@
 //! The types with which [`fields`](super::fields) describes a blueprint.
 
-use super::formats::Word;
+use super::formats::StringFormat;
 
 /// The shape of a value.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Shape {
-    /// Text of a certain form.
-    Text(Word),
+    /// A string in the given format.
+    Text(StringFormat),
     /// A whole number, with its bounds.
     Integer(u32, u32),
     /// One of a few words.
     Choice(&'static [&'static str]),
-    /// A map with known keys.
+    /// A map with fixed keys.
     Record(&'static Record),
-    /// A map whose keys are the author's.
+    /// A map with user-defined keys.
     Map(Map),
     /// A list.
     List(&'static Shape),
-    /// Whatever it is, somebody else knows.
+    /// Any value. The provider or the stack validates it.
     Free,
 }
 
-/// A map whose keys are the author's.
+/// A map with user-defined keys.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Map {
-    /// What stands for a key in paths, as in `groups.NAME`.
+    /// The placeholder for a key in paths, such as `NAME` in `groups.NAME`.
     pub(crate) key: &'static str,
-    /// The form of the keys.
-    pub(crate) form: Word,
+    /// The format of the keys.
+    pub(crate) key_format: StringFormat,
     /// The values.
     pub(crate) value: &'static Shape,
-    /// How many entries there must be.
-    pub(crate) least: usize,
+    /// The minimum number of entries.
+    pub(crate) min_entries: usize,
 }
 
-/// A map with known keys.
+/// A map with fixed keys.
 #[derive(Debug)]
 pub(crate) struct Record {
-    /// What it is, with its article, as in `a group`.
+    /// The record's name for messages, such as `a group`.
     pub(crate) title: &'static str,
-    /// Its fields, in the order in which they are written.
+    /// The fields, in canonical order.
     pub(crate) fields: &'static [Field],
 }
 
@@ -48,33 +48,33 @@ pub(crate) struct Record {
 pub(crate) struct Field {
     /// Its key.
     pub(crate) key: &'static str,
-    /// What it can be.
+    /// The field's type.
     pub(crate) shape: Shape,
-    /// Whether it must be there.
-    pub(crate) need: Need,
-    /// What it means.
-    pub(crate) about: &'static str,
-    /// How it can look: the value as YAML, on one line.
+    /// Whether the field is required, and its default.
+    pub(crate) presence: Presence,
+    /// The description shown to users.
+    pub(crate) description: &'static str,
+    /// An example value, as one line of YAML.
     pub(crate) example: &'static str,
 }
 
-/// Whether a field must be there.
+/// Whether a field is required, and what applies if it is omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
-    /// It must be there.
+pub(crate) enum Presence {
+    /// The field is required.
     Required,
-    /// If it is left out, it has this value.
+    /// The field defaults to this YAML value.
     Default(&'static str),
-    /// If it is left out, this is the case.
+    /// The field is optional. The text describes the behaviour if it is omitted.
     Optional(&'static str),
 }
 
 impl Shape {
-    /// What is wanted, for messages.
+    /// Describes the expected value for error messages.
     pub(crate) fn title(&self) -> String {
         match self {
             Self::Text(word) => word.title().to_owned(),
-            Self::Integer(least, most) => format!("a whole number from {least} to {most}"),
+            Self::Integer(min, max) => format!("a whole number from {min} to {max}"),
             Self::Choice([only]) => format!("`{only}`"),
             Self::Choice(words) => format!("one of {}", listed(words)),
             Self::Record(_) | Self::Map(_) => "a map of keys and values".to_owned(),
@@ -103,19 +103,19 @@ impl Shape {
         }
     }
 
-    /// The values that are allowed, if that can be said in a line.
+    /// Describes the allowed values in one line, if possible.
     pub(crate) fn allowed(&self) -> Option<String> {
         match self {
             Self::Text(word) => Some(word.rule().to_owned()),
-            Self::Integer(least, most) => Some(format!("{least} to {most}")),
+            Self::Integer(min, max) => Some(format!("{min} to {max}")),
             Self::Choice(words) => Some(listed(words)),
             Self::List(item) => item.allowed(),
-            Self::Map(map) => Some(format!("{}: {}", map.key, map.form.rule())),
+            Self::Map(map) => Some(format!("{}: {}", map.key, map.key_format.rule())),
             Self::Record(_) | Self::Free => None,
         }
     }
 
-    /// The record that keys lead into from here, through lists and maps, and the path to it.
+    /// Returns the path suffix through lists and maps to the nested record, and that record if there is one.
     pub(crate) fn inner(&self) -> (String, Option<&'static Record>) {
         match self {
             Self::Record(record) => (String::new(), Some(record)),
@@ -139,7 +139,7 @@ impl Record {
     }
 }
 
-/// Words in backticks.
+/// Joins `words` with commas, each in backticks.
 pub(crate) fn listed(words: &[&str]) -> String {
     words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
 }

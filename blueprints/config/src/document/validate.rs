@@ -6,22 +6,22 @@ use castrum_model::diagnostic::{did_you_mean, quote};
 
 use super::fields::belongs_elsewhere;
 use super::fields::renamed;
-use super::finding::{Code, Found, Remark};
-use super::formats::Word;
+use super::finding::{Code, DiagnosticCollector, SpanDiagnostic};
+use super::formats::StringFormat;
 use super::path::{Step, show};
-use super::scalar::Meaning;
+use super::scalar::ScalarValue;
 use super::source::{Source, Span};
 use super::tree::{Kind, Node};
-use super::types::{Map, Need, Record, Shape, listed};
+use super::types::{Map, Presence, Record, Shape, listed};
 
-/// Reports what in `node` does not fit `shape`.
-pub(crate) fn walk(source: &Source, node: &Node, shape: &Shape, found: &mut Found) {
-    let at = place(node, None);
-    Walker { source, found, path: Vec::new() }.value(node, shape, at);
+/// Reports every part of `node` that does not match `shape`.
+pub(crate) fn walk(source: &Source, node: &Node, shape: &Shape, diagnostics: &mut DiagnosticCollector) {
+    let at = diagnostic_span(node, None);
+    Walker { source, diagnostics, path: Vec::new() }.value(node, shape, at);
 }
 
-/// Where to point for `node`: at a single value itself, else at the key that it belongs to.
-pub(crate) fn place(node: &Node, key: Option<Span>) -> Span {
+/// Returns the span that a diagnostic about `node` points at: a non-empty scalar itself, otherwise its key.
+pub(crate) fn diagnostic_span(node: &Node, key: Option<Span>) -> Span {
     match (&node.kind, key) {
         (Kind::List(..) | Kind::Map(..), Some(key)) => key,
         (Kind::Scalar(..), Some(key)) if node.span.start == node.span.end => key,
@@ -31,17 +31,17 @@ pub(crate) fn place(node: &Node, key: Option<Span>) -> Span {
 
 struct Walker<'a> {
     source: &'a Source,
-    found: &'a mut Found,
+    diagnostics: &'a mut DiagnosticCollector,
     path: Vec<Step<'a>>,
 }
 
 impl<'a> Walker<'a> {
-    fn report(&mut self, remark: impl FnOnce(&str) -> Remark) {
+    fn report(&mut self, diagnostic: impl FnOnce(&str) -> SpanDiagnostic) {
         let path = &self.path;
-        self.found.add(self.source, || {
+        self.diagnostics.add(self.source, || {
             let path = show(path);
-            let said = if path.is_empty() { "a blueprint".to_owned() } else { format!("`{path}`") };
-            remark(&said).about(path)
+            let subject = if path.is_empty() { "a blueprint".to_owned() } else { format!("`{path}`") };
+            diagnostic(&subject).with_path(path)
         });
     }
 
@@ -53,7 +53,7 @@ impl<'a> Walker<'a> {
 
     fn value(&mut self, node: &'a Node, shape: &Shape, at: Span) {
         match (shape, &node.kind) {
-            (_, Kind::Refused) => {}
+            (_, Kind::Rejected) => {}
             (Shape::Free, _) => self.free(node, at),
             (Shape::Record(record), Kind::Map(..)) => self.record(node, record, at),
             (Shape::Map(map), Kind::Map(..)) => self.map(node, map, at),
@@ -63,8 +63,8 @@ impl<'a> Walker<'a> {
                 }
             }
             (Shape::Text(word), Kind::Scalar(text, _)) => self.text(node, *word, text, at),
-            (Shape::Integer(least, most), Kind::Scalar(text, _)) => {
-                self.integer(node, *least, *most, text, at);
+            (Shape::Integer(min, max), Kind::Scalar(text, _)) => {
+                self.integer(node, *min, *max, text, at);
             }
             (Shape::Choice(words), Kind::Scalar(text, _)) => self.choice(node, words, text, at),
             _ => self.wrong_type(node, shape, at),
@@ -75,74 +75,74 @@ impl<'a> Walker<'a> {
         let given = match &node.kind {
             Kind::List(..) => "a list",
             Kind::Map(..) => "a map",
-            _ => node.meaning().map_or("", Meaning::describe),
+            _ => node.scalar_value().map_or("", ScalarValue::describe),
         };
-        if node.meaning() == Some(Meaning::Null) {
+        if node.scalar_value() == Some(ScalarValue::Null) {
             let hint = "give it a value, or remove the key";
             return self.report(|path| {
-                Remark::error(Code::WrongType, at, format!("{path} has no value")).hint(hint)
+                SpanDiagnostic::error(Code::WrongType, at, format!("{path} has no value")).hint(hint)
             });
         }
-        let (wanted, field) =
-            (shape.title(), (!self.path.is_empty() && !self.found.is_full()).then(|| show(&self.path)));
+        let (expected, field) =
+            (shape.title(), (!self.path.is_empty() && !self.diagnostics.is_full()).then(|| show(&self.path)));
         self.report(|path| {
             let hint = field.map(|field| match (shape, &node.kind) {
                 (Shape::List(_), Kind::Scalar(text, _)) => {
-                    format!("a list of one is written `[{}]`", quote(text).trim_matches('`'))
+                    format!("to make it a list, write `[{}]`", quote(text).trim_matches('`'))
                 }
                 _ => format!("see `castrum explain {field}`"),
             });
-            let message = format!("{path} must be {wanted}; this is {given}");
-            Remark::error(Code::WrongType, at, message).maybe_hint(hint)
+            let message = format!("{path} must be {expected}, but it is {given}");
+            SpanDiagnostic::error(Code::WrongType, at, message).maybe_hint(hint)
         });
     }
 
-    fn text(&mut self, node: &Node, word: Word, text: &str, at: Span) {
-        let meaning = node.meaning();
-        if meaning == Some(Meaning::Null) {
+    fn text(&mut self, node: &Node, word: StringFormat, text: &str, at: Span) {
+        let resolved = node.scalar_value();
+        if resolved == Some(ScalarValue::Null) {
             return self.wrong_type(node, &Shape::Text(word), at);
         }
-        let is_text = meaning == Some(Meaning::Text);
+        let is_text = resolved == Some(ScalarValue::Text);
         if is_text && word.accepts(text) {
             return;
         }
         let code = match word {
             _ if !is_text => Code::WrongType,
-            Word::Name => Code::BadName,
+            StringFormat::Name => Code::BadName,
             _ => Code::BadValue,
         };
         self.report(|path| {
-            let given = if is_text { "not" } else { meaning.map_or("", Meaning::describe) };
+            let given = if is_text { "not" } else { resolved.map_or("", ScalarValue::describe) };
             let message = format!("{path} must be {}; {} is {given}", word.title(), quote(text));
             let hint =
                 if word.accepts(text) { format!("quote it: \"{text}\"") } else { word.rule().to_owned() };
-            Remark::error(code, at, message).hint(hint)
+            SpanDiagnostic::error(code, at, message).hint(hint)
         });
     }
 
-    fn integer(&mut self, node: &Node, least: u32, most: u32, text: &str, at: Span) {
-        match node.meaning() {
-            Some(Meaning::Integer(value)) if (i64::from(least)..=i64::from(most)).contains(&value) => {}
-            Some(Meaning::Integer(_) | Meaning::Unsigned(_)) => self.report(|path| {
+    fn integer(&mut self, node: &Node, min: u32, max: u32, text: &str, at: Span) {
+        match node.scalar_value() {
+            Some(ScalarValue::Integer(value)) if (i64::from(min)..=i64::from(max)).contains(&value) => {}
+            Some(ScalarValue::Integer(_) | ScalarValue::Unsigned(_)) => self.report(|path| {
                 let message =
-                    format!("{path} must be a whole number from {least} to {most}; {} is not", quote(text));
-                Remark::error(Code::BadValue, at, message)
+                    format!("{path} must be a whole number from {min} to {max}; {} is not", quote(text));
+                SpanDiagnostic::error(Code::BadValue, at, message)
             }),
-            Some(Meaning::Text) if text.parse::<u32>().is_ok() => self.report(|path| {
-                let message = format!("{path} must be a whole number; this is text");
-                Remark::error(Code::WrongType, at, message).hint(format!("remove the quotes: {text}"))
+            Some(ScalarValue::Text) if text.parse::<u32>().is_ok() => self.report(|path| {
+                let message = format!("{path} must be a whole number, but it is text");
+                SpanDiagnostic::error(Code::WrongType, at, message).hint(format!("remove the quotes: {text}"))
             }),
-            _ => self.wrong_type(node, &Shape::Integer(least, most), at),
+            _ => self.wrong_type(node, &Shape::Integer(min, max), at),
         }
     }
 
     fn choice(&mut self, node: &Node, words: &'static [&'static str], text: &str, at: Span) {
-        match node.meaning() {
-            Some(Meaning::Text) if words.contains(&text) => {}
-            Some(Meaning::Text) => self.report(|path| {
+        match node.scalar_value() {
+            Some(ScalarValue::Text) if words.contains(&text) => {}
+            Some(ScalarValue::Text) => self.report(|path| {
                 let message =
                     format!("{path} must be {}; {} is not", Shape::Choice(words).title(), quote(text));
-                Remark::error(Code::BadValue, at, message)
+                SpanDiagnostic::error(Code::BadValue, at, message)
                     .maybe_hint(did_you_mean(text, words.iter().copied()))
             }),
             _ => self.wrong_type(node, &Shape::Choice(words), at),
@@ -155,14 +155,16 @@ impl<'a> Walker<'a> {
                 self.inside(&*entry.key, |walker| walker.unknown(&entry.key, entry.key_span, record));
                 continue;
             };
-            let at = place(&entry.value, Some(entry.key_span));
+            let at = diagnostic_span(&entry.value, Some(entry.key_span));
             self.inside(field.key, |walker| walker.value(&entry.value, &field.shape, at));
         }
         let missing = |key: &str| node.entry(key).is_none();
-        for field in record.fields.iter().filter(|field| field.need == Need::Required && missing(field.key)) {
+        for field in
+            record.fields.iter().filter(|field| field.presence == Presence::Required && missing(field.key))
+        {
             self.report(|path| {
-                let message = format!("{path} has no `{}`", field.key);
-                Remark::error(Code::MissingKey, at, message)
+                let message = format!("{path} is missing the required key `{}`", field.key);
+                SpanDiagnostic::error(Code::MissingKey, at, message)
                     .hint(format!("add `{}: {}`", field.key, field.example))
             });
         }
@@ -178,31 +180,32 @@ impl<'a> Walker<'a> {
                     let keys: Vec<&str> = record.fields.iter().map(|field| field.key).collect();
                     format!("{title} has {}", listed(&keys))
                 });
-            Remark::error(Code::UnknownKey, at, format!("{} is not a key of {title}", quote(key))).hint(hint)
+            SpanDiagnostic::error(Code::UnknownKey, at, format!("{} is not a key of {title}", quote(key)))
+                .hint(hint)
         });
     }
 
     fn map(&mut self, node: &'a Node, map: &Map, at: Span) {
         for entry in node.entries() {
-            let value_at = place(&entry.value, Some(entry.key_span));
+            let value_at = diagnostic_span(&entry.value, Some(entry.key_span));
             self.inside(&*entry.key, |walker| {
-                if !map.form.accepts(&entry.key) {
-                    let message = format!("{} is not {}", quote(&entry.key), map.form.title());
-                    let remark = |_: &str| Remark::error(Code::BadName, entry.key_span, message);
-                    walker.report(|path| remark(path).hint(map.form.rule()));
+                if !map.key_format.accepts(&entry.key) {
+                    let message = format!("{} is not {}", quote(&entry.key), map.key_format.title());
+                    let diagnostic = |_: &str| SpanDiagnostic::error(Code::BadName, entry.key_span, message);
+                    walker.report(|path| diagnostic(path).hint(map.key_format.rule()));
                 }
                 walker.value(&entry.value, map.value, value_at);
             });
         }
-        if node.entries().len() < map.least {
+        if node.entries().len() < map.min_entries {
             self.report(|path| {
-                let message = format!("{path} must have at least {} entry", map.least);
-                Remark::error(Code::MissingKey, at, message)
+                let message = format!("{path} must have at least {} entry", map.min_entries);
+                SpanDiagnostic::error(Code::MissingKey, at, message)
             });
         }
     }
 
-    /// Data whose meaning somebody else knows must at least be data that JSON can hold.
+    /// Checks that a free-form value can be represented as JSON.
     fn free(&mut self, node: &'a Node, at: Span) {
         match &node.kind {
             Kind::List(items, _) => {
@@ -212,14 +215,15 @@ impl<'a> Walker<'a> {
             }
             Kind::Map(entries, _) => {
                 for entry in entries {
-                    let at = place(&entry.value, Some(entry.key_span));
+                    let at = diagnostic_span(&entry.value, Some(entry.key_span));
                     self.inside(&*entry.key, |walker| walker.free(&entry.value, at));
                 }
             }
-            _ if matches!(node.meaning(), Some(Meaning::Float(value)) if !value.is_finite()) => {
-                let hint = "quote it if text is meant";
+            _ if matches!(node.scalar_value(), Some(ScalarValue::Float(value)) if !value.is_finite()) => {
+                let hint = "quote the value if it is meant as text";
                 self.report(|path| {
-                    Remark::error(Code::BadValue, at, format!("{path} must be a finite number")).hint(hint)
+                    SpanDiagnostic::error(Code::BadValue, at, format!("{path} must be a finite number"))
+                        .hint(hint)
                 });
             }
             _ => {}

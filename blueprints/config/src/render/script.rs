@@ -1,17 +1,17 @@
-//! The scripts of a component as one node runs them.
+//! Renders a component's backup and membership scripts for one node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use castrum_model::manifest::{Blob, ComponentManifest, MemberOrder, RestoreManifest};
-use castrum_model::membership::Charters;
+use castrum_model::manifest::{Blob, ComponentManifest, MemberOperation, RestoreManifest};
+use castrum_model::membership::MemberLists;
 use castrum_model::names::ComponentName;
 
-use super::{ClusterContext, Fill, NodeContext, RenderError, Rendered, Renderer, Session};
+use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session, TemplateExpander};
 use crate::stack::{BackupScripts, ScriptKind};
 
 impl Renderer {
-    /// How the data of `name` is backed up, if it is.
+    /// Returns the backup scripts of `name`, if it has any.
     pub fn backup(&self, name: &ComponentName) -> Option<&BackupScripts> {
         self.components.get(name)?.component.backup.as_ref()
     }
@@ -26,23 +26,23 @@ impl Renderer {
     ) -> Result<Option<String>, RenderError> {
         let Some(scripts) = self.backup(name) else { return Ok(None) };
         let context = self.context(name, node, cluster);
-        let fill = Fill { templates: &self.templates, component: name, context: &context };
-        fill.file(scripts.template(kind)).map(Some)
+        let expander = TemplateExpander { templates: &self.templates, component: name, context: &context };
+        expander.file(scripts.template(kind)).map(Some)
     }
 }
 
 impl Session<'_> {
-    /// What `node` is asked to do about members, as `charters` say.
-    pub fn orders(
+    /// Renders the pending member operations that `member_lists` assign to `node`.
+    pub fn member_operations(
         &self,
-        charters: &Charters,
+        member_lists: &MemberLists,
         node: &NodeContext<'_>,
-    ) -> Result<BTreeMap<ComponentName, MemberOrder>, RenderError> {
-        Ok(self.renderer.orders(charters, node, self.cluster)?.into_iter().collect())
+    ) -> Result<BTreeMap<ComponentName, MemberOperation>, RenderError> {
+        Ok(self.renderer.member_operations(member_lists, node, self.cluster)?.into_iter().collect())
     }
 
-    /// The same component, whose data is to be replaced on `node`.
-    pub fn restoring(
+    /// Returns `rendered` with an instruction to restore the component's data on `node` from `snapshot`.
+    pub fn with_restore(
         &self,
         rendered: &Rendered,
         node: &NodeContext<'_>,
@@ -53,7 +53,8 @@ impl Session<'_> {
         let script = self.renderer.script(name, ScriptKind::Restore, node, self.cluster)?;
         let Some(script) = script else { return Ok(rendered.clone()) };
         let restore = RestoreManifest { id: id.to_owned(), snapshot: snapshot.clone(), script };
-        let manifest = ComponentManifest { restore: Some(restore), ..(*rendered.manifest).clone() }.sealed();
+        let manifest =
+            ComponentManifest { restore: Some(restore), ..(*rendered.manifest).clone() }.with_digest();
         let digest = manifest.digest.clone();
         Ok(Rendered { manifest: Arc::new(manifest), digest })
     }

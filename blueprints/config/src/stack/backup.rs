@@ -1,48 +1,48 @@
-//! How a component's data is backed up, as data: scripts of the stack, rendered for the master that runs them.
+//! The backup scripts that a stack declares for a component. They are rendered for the master that runs them.
 //!
-//! Each is run by `sh -eu` as root, in a scratch folder of its own that is removed when it ends, however it ends.
+//! Each script runs with `sh -eu` as root in a temporary directory, which is always removed afterwards.
 
 use serde::{Deserialize, Serialize};
 
-/// The scripts by which a component's data is backed up.
+/// The script templates that back up and restore a component's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct BackupScripts {
-    /// The package whose version tells the form of the data; the stack's own version does if left out.
+    /// The package whose version identifies the data format. Defaults to the stack's version.
     #[serde(default)]
     pub engine: Option<String>,
-    /// The template of the script that writes a consistent copy of the data to the file `snapshot`, and on one line of
-    /// standard output what is in it, as a JSON object.
-    pub take: String,
-    /// The template of the script that reads such a copy from standard input, brings it to life beside what runs, and
-    /// writes what it found in it, as the other does.
+    /// Writes a consistent copy of the data to the file `snapshot`, and prints a summary as a one-line JSON
+    /// object.
+    pub snapshot: String,
+    /// Reads a snapshot from standard input, loads it into a temporary instance, and prints the same kind of
+    /// summary.
     pub verify: String,
-    /// The template of the script that lays such a copy down in the place of a node's data, while its process does not run.
-    /// It is given the path of the copy and the id of the restore, keeps what was there, and may be run again.
+    /// Replaces a node's data with a snapshot while the process is stopped. The script receives the snapshot
+    /// path and the restore id, keeps the old data, and must be idempotent.
     pub restore: String,
 }
 
-/// One of the scripts.
+/// Identifies one of the backup scripts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScriptKind {
-    /// Takes a copy of the data.
-    Take,
-    /// Tries a copy.
+    /// Takes a snapshot.
+    Snapshot,
+    /// Verifies a snapshot.
     Verify,
-    /// Lays a copy down.
+    /// Restores a snapshot.
     Restore,
 }
 
 impl BackupScripts {
     /// The paths of all templates.
     pub fn templates(&self) -> [&String; 3] {
-        [&self.take, &self.verify, &self.restore]
+        [&self.snapshot, &self.verify, &self.restore]
     }
 
     /// The path of one template.
     pub fn template(&self, kind: ScriptKind) -> &str {
         match kind {
-            ScriptKind::Take => &self.take,
+            ScriptKind::Snapshot => &self.snapshot,
             ScriptKind::Verify => &self.verify,
             ScriptKind::Restore => &self.restore,
         }

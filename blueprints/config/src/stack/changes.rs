@@ -2,24 +2,24 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a change takes on a node, from the mildest on.
+/// How disruptive a change is for a node, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Class {
-    /// Taken up while the process goes on.
+pub enum ChangeClass {
+    /// Applied while the process keeps running.
     Live,
-    /// The process goes on, and is told to read its files again.
+    /// The process keeps running and reloads its configuration.
     Reload,
     /// The process is restarted: masters one at a time, agents in batches.
     Restart,
     /// The machine is replaced: masters one at a time, agents in batches.
     Recreate,
-    /// Not done: it would lose data or break the cluster.
+    /// Rejected, because the change would lose data or break the cluster.
     Forbidden,
 }
 
-impl Class {
-    /// The word for it.
+impl ChangeClass {
+    /// The name used in output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Live => "live",
@@ -31,21 +31,21 @@ impl Class {
     }
 }
 
-/// How far a change can be undone, from the best on.
+/// Whether a change can be rolled back, ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Undo {
-    /// The change back leads to where it began.
+pub enum Reversibility {
+    /// Reverting the change restores the original state.
     #[default]
     Reversible,
-    /// There is a way back, and what was written meanwhile was written by the newer version.
+    /// The change can be reverted, but data that the newer version wrote remains.
     Compensable,
-    /// There is no way back.
+    /// The change cannot be rolled back.
     Irreversible,
 }
 
-impl Undo {
-    /// The word for it.
+impl Reversibility {
+    /// The name used in output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Reversible => "reversible",

@@ -6,51 +6,57 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::manifest::Assertion;
 use castrum_model::names::ComponentName;
-use castrum_model::preflight::ComponentDemands;
+use castrum_model::preflight::ComponentRequirements;
 
 use super::{Category, ChangeRules, CheckTemplate, Component, FileSource, Source, Stack, StackError};
-use crate::blueprint::OwnCheck;
+use crate::blueprint::CustomCheck;
 
-/// The name of the component that carries a check of the blueprint's own.
-pub fn own_check_name(check: &str) -> String {
+/// Returns the name of the component that runs a custom check.
+pub fn custom_check_name(check: &str) -> String {
     format!("check-{check}")
 }
 
-/// Under which path the script of a check of the blueprint's own is a file of the stack. No folder can hold such a path.
-pub fn own_check_file(check: &str) -> String {
+/// Returns the key of a custom check's script among the stack's files. It cannot collide with a real relative
+/// path.
+pub fn custom_check_file(check: &str) -> String {
     format!("//checks/{check}")
 }
 
-/// The script in its component's store.
-const PROGRAM: &str = "check";
+/// The script's file name in its component's store.
+const SCRIPT_NAME: &str = "check";
 
 impl Stack {
-    /// The same stack with checks of the blueprint's own: each a component without a process, begun when all that every node
-    /// of its roles carries is healthy. Their scripts are to be files of the stack, see [`own_check_file`].
-    pub fn with_checks(mut self, checks: &BTreeMap<String, OwnCheck>) -> Result<Self, StackError> {
-        let own: Vec<_> = checks.iter().map(|(name, check)| (name, self.own_check(name, check))).collect();
+    /// Adds each custom check as a component without a process. It depends on every component that all of its
+    /// roles run.
+    ///
+    /// The caller must add the scripts to the stack's files under `custom_check_file`.
+    pub fn with_checks(mut self, checks: &BTreeMap<String, CustomCheck>) -> Result<Self, StackError> {
+        let custom: Vec<_> =
+            checks.iter().map(|(name, check)| (name, self.custom_check_component(name, check))).collect();
         let mut findings = Vec::new();
-        for (check, component) in own {
-            let Ok(name) = own_check_name(check).parse::<ComponentName>() else {
+        for (check, component) in custom {
+            let Ok(name) = custom_check_name(check).parse::<ComponentName>() else {
                 findings.push(format!("checks.{check}: the name is too long"));
                 continue;
             };
-            let below = component.requires.iter().filter_map(|required| self.waves.get(required)).max();
-            self.waves.insert(name.clone(), below.map_or(1, |wave| wave + 1));
+            let highest_wave =
+                component.requires.iter().filter_map(|required| self.waves.get(required)).max();
+            self.waves.insert(name.clone(), highest_wave.map_or(1, |wave| wave + 1));
             if self.components.insert(name.clone(), component).is_some() {
-                findings.push(format!("checks.{check}: the stack has a component `{name}` already"));
+                findings.push(format!("checks.{check}: the stack already has a component `{name}`"));
             }
         }
         if findings.is_empty() { Ok(self) } else { Err(StackError { findings }) }
     }
 
-    fn own_check(&self, name: &str, check: &OwnCheck) -> Component {
+    fn custom_check_component(&self, name: &str, check: &CustomCheck) -> Component {
         let everywhere = |component: &Component| check.roles.is_subset(&component.roles);
         let requires = self.components.iter().filter(|(_, component)| everywhere(component));
-        let file = FileSource { path: own_check_file(name), target: PROGRAM.to_owned(), executable: true };
+        let file =
+            FileSource { path: custom_check_file(name), target: SCRIPT_NAME.to_owned(), executable: true };
         Component {
             reload: BTreeSet::new(),
-            first: BTreeMap::new(),
+            bootstrap_config: BTreeMap::new(),
             members: None,
             category: Category::ClusterManagement,
             description: check.description.clone(),
@@ -59,21 +65,21 @@ impl Stack {
             quorum: false,
             source: Some(Source::File(file)),
             account: None,
-            folders: Vec::new(),
+            directories: Vec::new(),
             ports: Vec::new(),
-            demands: ComponentDemands::default(),
+            requirements: ComponentRequirements::default(),
             settings: BTreeMap::new(),
             config: BTreeMap::new(),
             unit: None,
             membership: None,
-            facts: BTreeMap::new(),
+            outputs: BTreeMap::new(),
             backup: None,
             checks: vec![CheckTemplate {
                 roles: BTreeSet::new(),
-                for_changes: false,
+                upgrade_gate: false,
                 name: name.to_owned(),
                 description: check.description.clone(),
-                assert: Assertion::Exec(vec![format!("{{{{store}}}}/{PROGRAM}")]),
+                assert: Assertion::Exec(vec![format!("{{{{store}}}}/{SCRIPT_NAME}")]),
                 every: check.every_seconds,
                 timeout: check.timeout_seconds,
             }],
@@ -90,9 +96,9 @@ mod tests {
     use super::*;
     use castrum_model::names::Role;
 
-    fn check(roles: &[Role]) -> OwnCheck {
-        OwnCheck {
-            description: "It holds.".to_owned(),
+    fn check(roles: &[Role]) -> CustomCheck {
+        CustomCheck {
+            description: "It passes.".to_owned(),
             run: "a.sh".to_owned(),
             roles: roles.iter().copied().collect(),
             every_seconds: 30,
@@ -101,11 +107,11 @@ mod tests {
     }
 
     fn swarm() -> Stack {
-        Stack::read(&crate::stacks::files("swarm").expect("it is brought along")).expect("valid")
+        Stack::read(&crate::stacks::files("swarm").expect("a built-in stack")).expect("valid")
     }
 
     #[test]
-    fn a_check_comes_after_all_that_every_node_of_its_roles_carries() {
+    fn custom_check_depends_on_the_components_common_to_its_roles() {
         let checks =
             [("all".to_owned(), check(&Role::ALL)), ("top".to_owned(), check(&[Role::Master]))].into();
         let stack = swarm().with_checks(&checks).expect("valid");
@@ -120,9 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_the_stack_has_is_refused() {
+    fn check_name_that_collides_with_a_component_is_rejected() {
         let once = swarm().with_checks(&[("a".to_owned(), check(&Role::ALL))].into()).expect("valid");
         let error = once.with_checks(&[("a".to_owned(), check(&Role::ALL))].into()).expect_err("twice");
-        assert_eq!(error.findings, ["checks.a: the stack has a component `check-a` already"]);
+        assert_eq!(error.findings, ["checks.a: the stack already has a component `check-a`"]);
     }
 }

@@ -1,7 +1,7 @@
-//! How the members of a component are changed while it runs, as data: scripts of the stack, run on a sitting member by its agent.
+//! The scripts that change a running component's membership. The agent of an existing member runs them.
 //!
-//! Each is run by `sh -eu` as root with the name and the address of the node that it is about. It looks before it acts, since it
-//! may be run again: by the same member after a crash, or by another one in its stead.
+//! Each script runs with `sh -eu` as root and receives the name and address of the affected node. It must be
+//! idempotent, because the same member may rerun it after a crash, or another member may take over.
 
 use castrum_model::membership::MemberChange;
 use castrum_model::names::Role;
@@ -9,59 +9,61 @@ use serde::{Deserialize, Serialize};
 
 use super::Component;
 
-/// The scripts by which members come and go.
+/// The script templates that add, promote and remove members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct MemberScripts {
-    /// The template of the script that lets a node in, before its process is started for the first time. Without it, a node
-    /// becomes a member by itself.
+    /// Adds a node as a non-voting member before its process first starts. Without this script, a node joins
+    /// by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub admit: Option<String>,
-    /// The template of the script that gives a vote to one that was let in, and fails as long as it has not caught up.
+    pub add: Option<String>,
+    /// Promotes an added member to a voter. The script fails until the member has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promote: Option<String>,
-    /// The template of the script after which a node is no member any more, whether it runs or not. If it leads, it does not
-    /// any more before.
-    pub expel: String,
+    /// Removes a member, whether or not it is running. If the member is the leader, leadership is transferred
+    /// first.
+    pub remove: String,
 }
 
 impl MemberScripts {
     /// The paths of all templates.
     pub fn templates(&self) -> impl Iterator<Item = &String> {
-        self.admit.iter().chain(&self.promote).chain([&self.expel])
+        self.add.iter().chain(&self.promote).chain([&self.remove])
     }
 
-    /// The path of the template for a change; `None` if nobody is asked for it.
-    pub fn template(&self, what: MemberChange) -> Option<&String> {
-        match what {
-            MemberChange::Admit => self.admit.as_ref(),
+    /// Returns the template path for a change, or `None` if the change needs no script.
+    pub fn template(&self, change: MemberChange) -> Option<&String> {
+        match change {
+            MemberChange::Add => self.add.as_ref(),
             MemberChange::Promote => self.promote.as_ref(),
-            MemberChange::Expel => Some(&self.expel),
+            MemberChange::Remove => Some(&self.remove),
         }
     }
 }
 
-/// What is wrong with how a component's members change.
+/// Returns the errors in a component's `members` declaration.
 pub(super) fn problems(component: &Component) -> Vec<&'static str> {
     let Some(members) = &component.members else {
         return component
-            .first
+            .bootstrap_config
             .keys()
             .next()
-            .map(|_| "has `first` files, and no `members`")
+            .map(|_| "has `bootstrapConfig` files, but no `members`")
             .into_iter()
             .collect();
     };
     let mut problems = Vec::new();
     if !component.roles.contains(&Role::Master) {
-        problems.push("has `members`, and no master carries it");
+        problems.push("has `members`, but does not run on masters");
     }
-    if members.admit.is_some() != members.promote.is_some() {
-        problems.push("`members`: whoever is admitted without a vote must be promoted, and nobody else");
-    }
-    if members.admit.is_none() && component.membership.is_none() {
+    if members.add.is_some() != members.promote.is_some() {
         problems.push(
-            "`members`: nobody is admitted, and there is no `membership` by which a node joins by itself",
+            "`members`: `add` and `promote` must be set together, because an added member must be promoted",
+        );
+    }
+    if members.add.is_none() && component.membership.is_none() {
+        problems.push(
+            "`members`: there is neither an `add` script nor a `membership` with which a node joins by itself",
         );
     }
     problems
@@ -71,7 +73,7 @@ pub(super) fn problems(component: &Component) -> Vec<&'static str> {
 mod tests {
     use super::super::{Stack, StackFiles};
 
-    fn refused(members: &str) -> String {
+    fn validation_error(members: &str) -> String {
         let stack = format!(
             "apiVersion: castrum.stack/v1\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  store:\n    \
              category: storage\n    description: A.\n    roles: [master]\n    unit: x\n    {members}\n"
@@ -83,11 +85,14 @@ mod tests {
     }
 
     #[test]
-    fn members_come_with_all_that_changes_them() {
-        assert_eq!(refused("members: {admit: x, promote: x, expel: x}"), "");
-        assert!(refused("members: {admit: x, expel: x}").contains("must be promoted"));
-        assert!(refused("members: {expel: x}").contains("joins by itself"));
-        assert!(refused("members: {admit: x, promote: x, expel: y}").contains("`y` is not in the folder"));
-        assert!(refused("first: {a: x}").contains("no `members`"));
+    fn incomplete_member_scripts_are_rejected() {
+        assert_eq!(validation_error("members: {add: x, promote: x, remove: x}"), "");
+        assert!(validation_error("members: {add: x, remove: x}").contains("must be promoted"));
+        assert!(validation_error("members: {remove: x}").contains("joins by itself"));
+        assert!(
+            validation_error("members: {add: x, promote: x, remove: y}")
+                .contains("`y` is not in the stack directory")
+        );
+        assert!(validation_error("bootstrapConfig: {a: x}").contains("no `members`"));
     }
 }

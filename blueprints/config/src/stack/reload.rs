@@ -1,13 +1,14 @@
-//! Which config files a process reads again while it runs, as data: a change of these alone is taken up by a reload of its unit.
+//! Validates a component's `reload` list: the config files that its process re-reads when its unit is
+//! reloaded.
 
 use std::collections::BTreeMap;
 
 use super::Component;
 
-/// What a unit has if it can be reloaded.
+/// The directives that make a systemd unit reloadable.
 const RELOADABLE: [&str; 2] = ["\nExecReload=", "\nType=notify-reload"];
 
-/// What is wrong with what a component says a reload takes up.
+/// Returns the errors in a component's `reload` declaration.
 pub(super) fn problems<'a>(
     component: &'a Component,
     templates: &'a BTreeMap<String, String>,
@@ -25,7 +26,7 @@ pub(super) fn problems<'a>(
 mod tests {
     use super::super::{Stack, StackFiles};
 
-    fn refused(reload: &str, unit: &str) -> String {
+    fn validation_error(reload: &str, unit: &str) -> String {
         let stack = format!(
             "apiVersion: castrum.stack/v1\nname: a\nversion: 1.0.0\ndescription: A.\ncomponents:\n  metrics:\n    \
              category: storage\n    description: A.\n    roles: [master]\n    unit: unit\n    config: {{a.conf: a}}\n    \
@@ -38,12 +39,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_unit_that_can_be_reloaded_takes_up_files_that_are_there() {
+    fn reload_needs_a_reloadable_unit_and_declared_config_files() {
         let unit = "[Service]\nExecStart=/a\nExecReload=/bin/kill -HUP $MAINPID\n";
-        assert_eq!(refused("a.conf", unit), "");
-        assert_eq!(refused("a.conf", "[Service]\nType=notify-reload\nExecStart=/a\n"), "");
-        assert!(refused("b.conf", unit).contains("names `b.conf`"));
-        assert!(refused("a.conf", "[Service]\nExecStart=/a\n").contains("no unit with `ExecReload`"));
-        assert_eq!(refused("", "[Service]\nExecStart=/a\n"), "");
+        assert_eq!(validation_error("a.conf", unit), "");
+        assert_eq!(validation_error("a.conf", "[Service]\nType=notify-reload\nExecStart=/a\n"), "");
+        assert!(validation_error("b.conf", unit).contains("names `b.conf`"));
+        assert!(
+            validation_error("a.conf", "[Service]\nExecStart=/a\n").contains("no unit with `ExecReload`")
+        );
+        assert_eq!(validation_error("", "[Service]\nExecStart=/a\n"), "");
     }
 }

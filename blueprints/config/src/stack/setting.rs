@@ -11,7 +11,7 @@ use serde_json::Value;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Setting {
-    /// What it does, in a sentence.
+    /// A one-sentence description.
     pub description: String,
     /// The value when the blueprint does not set one.
     pub default: Value,

@@ -1,6 +1,6 @@
-"""Fetch the node agent from the cluster's depot, check its digest, and start it.
+"""Download the node agent from a master, verify its digest, and start it.
 
-Usage: python3 fetch-agent.py BOOT_JSON. Standard library only; safe to repeat. Nothing is run before its digest is right.
+Usage: python3 fetch-agent.py BOOT_JSON. Standard library only; idempotent.
 """
 import hashlib
 import json
@@ -19,29 +19,29 @@ def download(boot, address, context, path):
     url = f"https://{host}:{boot['api_port']}/v1/blob/{boot['agent']}"
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     digest = hashlib.sha256()
-    with opener.open(url, timeout=20) as answer, open(path, "wb") as file:
-        while chunk := answer.read(1 << 16):
+    with opener.open(url, timeout=20) as response, open(path, "wb") as file:
+        while chunk := response.read(1 << 16):
             digest.update(chunk)
             file.write(chunk)
         file.flush()
         os.fsync(file.fileno())
     if digest.hexdigest() != boot["agent"]:
-        raise ValueError(f"{url} answered with other content: {digest.hexdigest()}")
+        raise ValueError(f"{url} has the wrong digest: {digest.hexdigest()}")
 
 
 def fetch(boot):
     context = ssl.create_default_context(cadata=boot["ca"])
-    pause, said = 0.3, None
+    delay, last_error = 0.3, None
     while True:
         for master in boot["masters"]:
             try:
                 return download(boot, master["address"], context, AGENT + ".new")
             except (OSError, ValueError) as error:
-                if str(error) != said:
-                    said = str(error)
-                    print(f"castrum: {master['name']} has no agent for us yet: {error}", flush=True)
-        time.sleep(pause)
-        pause = min(pause * 1.3, 3.0)
+                if str(error) != last_error:
+                    last_error = str(error)
+                    print(f"castrum: cannot download the agent from {master['name']} yet: {error}", flush=True)
+        time.sleep(delay)
+        delay = min(delay * 1.3, 3.0)
 
 
 def main(boot_file):

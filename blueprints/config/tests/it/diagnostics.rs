@@ -9,8 +9,8 @@ use castrum_config::check::check;
 use castrum_config::document::{Findings, read};
 
 fn cases() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/invalid");
-    let entries = fs::read_dir(folder).expect("the folder of cases");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/invalid");
+    let entries = fs::read_dir(dir).expect("the directory of test cases");
     let mut cases: Vec<PathBuf> = entries.map(|entry| entry.expect("a case").path()).collect();
     cases.sort();
     cases
@@ -23,9 +23,9 @@ fn findings(case: &Path) -> Findings {
 }
 
 #[test]
-fn every_bad_blueprint_is_refused_with_all_its_findings() {
+fn invalid_blueprints_report_all_their_errors() {
     let cases = cases();
-    assert!(cases.len() >= 20, "the cases are there");
+    assert!(cases.len() >= 20, "test cases are missing");
     for case in cases {
         let name = case.file_stem().and_then(|name| name.to_str()).expect("a name");
         let findings = findings(&case);
@@ -34,13 +34,13 @@ fn every_bad_blueprint_is_refused_with_all_its_findings() {
 }
 
 #[test]
-fn programs_get_the_same_findings() {
+fn json_diagnostics_match_the_snapshot() {
     let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/invalid/quorum.yaml");
     insta::assert_json_snapshot!("quorum-json", findings(&case).to_json());
 }
 
 #[test]
-fn every_place_is_inside_its_line() {
+fn every_span_lies_within_its_line() {
     for case in cases() {
         for finding in findings(&case).list {
             let line = finding.source.chars().count();
@@ -51,10 +51,10 @@ fn every_place_is_inside_its_line() {
 }
 
 #[test]
-fn a_check_that_chooses_among_elements_says_what_it_expects_of_each() {
+fn check_with_having_requires_each() {
     let mut files = castrum_config::stacks::files("swarm").expect("a stack");
     let text = files.get_mut("stack.yaml").expect("its file");
     *text = text.replace("each: /ManagerStatus/Reachability", "");
     let refused = castrum_config::stack::Stack::read(&files).expect_err("it is refused").to_string();
-    assert!(refused.contains("`having` chooses among the elements of a list, and needs `each`"), "{refused}");
+    assert!(refused.contains("`having` filters the elements of a list and needs `each`"), "{refused}");
 }

@@ -5,7 +5,7 @@
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_macros,
-    reason = "a test looks at the clock and at its own memory, and says what it saw"
+    reason = "the test measures and prints its own CPU time and memory"
 )]
 
 use std::fs;
@@ -16,15 +16,16 @@ use castrum_config::document::{BYTES_LIMIT, Findings, fmt, read};
 
 const HEAD: &str = "apiVersion: castrum/v1\nname: demo\nsites: { here: { provider: sim } }\n";
 
-/// `piece`, made again and again up to the size limit, between `before` and `after`.
+/// Repeats `piece` between `before` and `after` up to the size limit.
 fn filled(before: &str, piece: impl Fn(usize) -> String, after: &str) -> Vec<u8> {
     times(usize::MAX, before, piece, after)
 }
 
-/// `piece`, made up to `most` times within the size limit: for what would be refused at once for its many values.
-fn times(most: usize, before: &str, piece: impl Fn(usize) -> String, after: &str) -> Vec<u8> {
+/// Like `filled`, but with at most `max_count` pieces, to stay below the parser's limit on the number of
+/// values.
+fn times(max_count: usize, before: &str, piece: impl Fn(usize) -> String, after: &str) -> Vec<u8> {
     let mut text = before.to_owned();
-    for at in 0..most {
+    for at in 0..max_count {
         let piece = piece(at);
         if text.len() + piece.len() + after.len() > BYTES_LIMIT {
             break;
@@ -35,7 +36,7 @@ fn times(most: usize, before: &str, piece: impl Fn(usize) -> String, after: &str
     text.into_bytes()
 }
 
-fn again(piece: &str) -> impl Fn(usize) -> String + '_ {
+fn constant(piece: &str) -> impl Fn(usize) -> String + '_ {
     move |_| piece.to_owned()
 }
 
@@ -68,18 +69,18 @@ fn cases() -> Vec<Case> {
         ("larger than allowed", || vec![b'#'; BYTES_LIMIT + 1]),
         ("alias bomb", alias_bomb),
         ("many anchors", || filled("a: [", |at| format!("&a{at} b,"), "]")),
-        ("many aliases", || filled("a: &a b\nc: [", again("*a,"), "]")),
-        ("flow depth", || filled("a: ", again("["), "")),
-        ("flow map depth", || filled("", again("{a: "), "")),
-        ("block depth", || filled("", again("- "), "a")),
-        ("key depth", || filled("", again("? "), "a")),
-        ("brackets side by side", || filled("a: [", again("[],"), "]")),
-        ("braces side by side", || filled("a: [", again("{},"), "]")),
-        ("empty entries", || filled("a: [", again("a,"), "]")),
+        ("many aliases", || filled("a: &a b\nc: [", constant("*a,"), "]")),
+        ("flow depth", || filled("a: ", constant("["), "")),
+        ("flow map depth", || filled("", constant("{a: "), "")),
+        ("block depth", || filled("", constant("- "), "a")),
+        ("key depth", || filled("", constant("? "), "a")),
+        ("brackets side by side", || filled("a: [", constant("[],"), "]")),
+        ("braces side by side", || filled("a: [", constant("{},"), "]")),
+        ("empty entries", || filled("a: [", constant("a,"), "]")),
         ("unknown keys", || filled("", |at| format!("k{at}: 1\n"), "")),
         ("unknown keys in a flow", || filled("{", |at| format!("k{at}: 1,"), "}")),
-        ("equal keys", || filled("", again("a: 1\n"), "")),
-        ("equal keys in a flow", || filled("{", again("a: 1,"), "}")),
+        ("equal keys", || filled("", constant("a: 1\n"), "")),
+        ("equal keys in a flow", || filled("{", constant("a: 1,"), "}")),
         ("small groups", || filled(&groups(), |at| format!("  g{at}: {{}}\n"), "")),
         ("groups of unknown sites", || {
             filled(&groups(), |at| format!("  g{at}: {{role: agent, site: s{at}}}\n"), "")
@@ -91,35 +92,35 @@ fn cases() -> Vec<Case> {
                 "groups: {m: {role: master, site: x}}",
             )
         }),
-        ("equal machines", || filled(&rack(), again("    - {address: a}\n"), "")),
-        ("wrong machines", || filled(&rack(), again("    - {adress: -a}\n"), "")),
-        ("long scalar", || filled("name: ", again("x"), "")),
-        ("long quoted scalar", || filled("name: \"", again("\\x41"), "\"")),
-        ("long block scalar", || filled("name: |\n", again("  x\n"), "")),
-        ("long plain scalar of many lines", || filled("name: x\n", again("  x\n"), "")),
-        ("long key", || filled("", again("x"), ": 1")),
-        ("long number", || filled(&settings(), again("9"), " } } }")),
-        ("many numbers", || filled(&format!("{}[", settings()), again("1e9,"), "] } } }")),
-        ("comments", || filled("", again("#\n"), "name: a")),
+        ("equal machines", || filled(&rack(), constant("    - {address: a}\n"), "")),
+        ("wrong machines", || filled(&rack(), constant("    - {adress: -a}\n"), "")),
+        ("long scalar", || filled("name: ", constant("x"), "")),
+        ("long quoted scalar", || filled("name: \"", constant("\\x41"), "\"")),
+        ("long block scalar", || filled("name: |\n", constant("  x\n"), "")),
+        ("long plain scalar of many lines", || filled("name: x\n", constant("  x\n"), "")),
+        ("long key", || filled("", constant("x"), ": 1")),
+        ("long number", || filled(&settings(), constant("9"), " } } }")),
+        ("many numbers", || filled(&format!("{}[", settings()), constant("1e9,"), "] } } }")),
+        ("comments", || filled("", constant("#\n"), "name: a")),
         ("comments behind", || filled("", |at| format!("k{at}: 1 # c\n"), "")),
-        ("blank lines", || filled("", again("\n"), "name: a")),
-        ("spaces", || filled("name: a", again(" "), "b")),
-        ("tabs", || filled("name:", again("\t"), "b")),
-        ("documents", || filled("", again("---\n"), "")),
-        ("directives", || filled("", again("%A b\n"), "---\n")),
-        ("tags", || filled("a: [", again("!a b,"), "]")),
-        ("quotes that never end", || filled("", again("\"a\n"), "")),
-        ("colons", || filled("", again(":"), "")),
-        ("question marks", || filled("", again("?\n"), "")),
-        ("carriage returns", || filled("", again("\r"), "a: b")),
+        ("blank lines", || filled("", constant("\n"), "name: a")),
+        ("spaces", || filled("name: a", constant(" "), "b")),
+        ("tabs", || filled("name:", constant("\t"), "b")),
+        ("documents", || filled("", constant("---\n"), "")),
+        ("directives", || filled("", constant("%A b\n"), "---\n")),
+        ("tags", || filled("a: [", constant("!a b,"), "]")),
+        ("quotes that never end", || filled("", constant("\"a\n"), "")),
+        ("colons", || filled("", constant(":"), "")),
+        ("question marks", || filled("", constant("?\n"), "")),
+        ("carriage returns", || filled("", constant("\r"), "a: b")),
         ("one long line of errors", || filled(&format!("{HEAD}groups: {{"), |at| format!("G{at}: 1,"), "}")),
         ("wide characters", || filled("{", |at| format!("ä{at}: 1,"), "}")),
         ("bytes that are not UTF-8", || vec![0xff; BYTES_LIMIT]),
         ("NUL bytes", || vec![0; BYTES_LIMIT]),
-        ("byte order marks", || filled("", again("\u{feff}"), "")),
+        ("byte order marks", || filled("", constant("\u{feff}"), "")),
         ("machines, all of them good", || filled(&rack(), |at| format!("    - {{address: h{at}}}\n"), "")),
         ("unknown keys, fewer", || times(29_000, "", |at| format!("k{at}: 1\n"), "")),
-        ("equal keys, fewer", || times(29_000, "", again("a: 1\n"), "")),
+        ("equal keys, fewer", || times(29_000, "", constant("a: 1\n"), "")),
         ("small groups, fewer", || times(29_000, &groups(), |at| format!("  g{at}: {{}}\n"), "")),
         ("groups of unknown sites, fewer", || {
             times(9_900, &groups(), |at| format!("  g{at}: {{role: agent, site: s{at}}}\n"), "")
@@ -132,9 +133,9 @@ fn cases() -> Vec<Case> {
                 "groups: {m: {role: master, site: x}}",
             )
         }),
-        ("equal machines, fewer", || times(19_900, &rack(), again("    - {address: a}\n"), "")),
-        ("wrong machines, fewer", || times(19_900, &rack(), again("    - {adress: -a}\n"), "")),
-        ("many numbers, fewer", || times(59_000, &format!("{}[", settings()), again("1e9,"), "] } } }")),
+        ("equal machines, fewer", || times(19_900, &rack(), constant("    - {address: a}\n"), "")),
+        ("wrong machines, fewer", || times(19_900, &rack(), constant("    - {adress: -a}\n"), "")),
+        ("many numbers, fewer", || times(59_000, &format!("{}[", settings()), constant("1e9,"), "] } } }")),
         ("comments behind, fewer", || times(29_000, "", |at| format!("k{at}: 1 # c\n"), "")),
         ("one long line of errors, fewer", || {
             times(29_000, &format!("{HEAD}groups: {{"), |at| format!("G{at}: 1,"), "}")
@@ -148,34 +149,34 @@ fn findings(bytes: &[u8]) -> Findings {
     check(&document).map_or_else(|findings| findings, |checked| checked.warnings)
 }
 
-/// The quickest of a few runs, because other processes can only make it slower, and what was found.
+/// Returns the fastest of several runs, to reduce noise, and its diagnostics.
 fn quickest(bytes: &[u8], runs: usize) -> (Duration, Findings) {
     let run = |_| {
-        let start = on_cpu();
+        let start = thread_cpu_time();
         let findings = findings(bytes);
         let text = findings.render().len() + findings.to_json().to_string().len();
         assert!(text < 512 * 1024, "{text} bytes of findings");
-        (on_cpu().saturating_sub(start), findings)
+        (thread_cpu_time().saturating_sub(start), findings)
     };
     (0..runs).map(run).min_by_key(|(took, _)| *took).expect("a run")
 }
 
-/// How long this thread has run so far: what others do on the machine is not counted.
-fn on_cpu() -> Duration {
-    let told = fs::read_to_string("/proc/thread-self/schedstat").expect("Linux says it");
-    let nanos = told.split_whitespace().next().and_then(|word| word.parse().ok());
+/// Returns this thread's CPU time, which excludes other load on the machine.
+fn thread_cpu_time() -> Duration {
+    let schedstat = fs::read_to_string("/proc/thread-self/schedstat").expect("Linux provides schedstat");
+    let nanos = schedstat.split_whitespace().next().and_then(|word| word.parse().ok());
     Duration::from_nanos(nanos.expect("a number"))
 }
 
-fn most_memory_kib() -> Option<u64> {
+fn peak_memory_kib() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
 #[test]
-fn hostile_input_costs_little() {
-    // Code of ours that is not optimised is slower by about this factor.
+fn malicious_input_stays_within_time_and_memory_limits() {
+    // Debug builds are about 30 times slower.
     let (limit, runs) = if cfg!(debug_assertions) { (3000, 1) } else { (100, 3) };
     let limit = Duration::from_millis(limit);
     let mut slow = Vec::new();
@@ -185,7 +186,7 @@ fn hostile_input_costs_little() {
         println!(
             "{name:36} {:>8} KiB {took:>12.1?} {:>4} findings",
             bytes.len() / 1024,
-            found.list.len() + found.left_out
+            found.list.len() + found.omitted
         );
         if took > limit {
             slow.push((name, took));
@@ -193,11 +194,11 @@ fn hostile_input_costs_little() {
         assert!(found.has_errors(), "{name} is refused");
     }
     assert_eq!(slow, [], "these took more than {limit:?}");
-    if let Some(most) = most_memory_kib() {
-        println!("at most {most} KiB resident");
-        assert!(most < 64 * 1024, "{most} KiB");
+    if let Some(peak) = peak_memory_kib() {
+        println!("at most {peak} KiB resident");
+        assert!(peak < 64 * 1024, "{peak} KiB");
     }
-    // `fmt` may take its time on a megabyte, but must not fail otherwise than by refusing.
+    // `fmt` may be slow on a megabyte, but it must not panic.
     for (_, make) in cases().into_iter().filter(|_| cfg!(not(debug_assertions))) {
         if let Ok(text) = fmt::format(&read("hostile.yaml", &make())) {
             assert!(!text.is_empty());

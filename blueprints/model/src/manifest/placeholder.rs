@@ -1,22 +1,23 @@
-//! A manifest for no machine. It only takes the place of those before it: whoever is told of it goes on with what it has taken up.
+//! Placeholder manifests. A placeholder supersedes earlier generations but matches no machine, so a node that
+//! receives one keeps its current manifest.
 
 use std::collections::BTreeMap;
 
 use super::Manifest;
 
-/// What it names as its machine.
+/// The incarnation of a placeholder, which no machine has.
 const NO_MACHINE: &str = "none";
 
 impl Manifest {
-    /// The same for no machine.
+    /// Turns the manifest into a placeholder without components.
     #[must_use]
-    pub fn for_no_machine(self) -> Self {
+    pub fn into_placeholder(self) -> Self {
         let incarnation = Some(NO_MACHINE.to_owned());
-        Self { incarnation, orders: BTreeMap::new(), components: Vec::new(), ..self }.sealed()
+        Self { incarnation, member_operations: BTreeMap::new(), components: Vec::new(), ..self }.with_digest()
     }
 
-    /// Whether it is for no machine.
-    pub fn is_for_no_machine(&self) -> bool {
+    /// Whether the manifest is a placeholder that no machine accepts.
+    pub fn is_placeholder(&self) -> bool {
         self.incarnation.as_deref() == Some(NO_MACHINE)
     }
 }

@@ -1,18 +1,18 @@
-//! A manifest as it travels, and the little that those who hand it on read of it.
+//! Signed manifests, and the header fields that a relay reads.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Blob, Peer};
 use crate::names::{ClusterId, Digest, NodeName, Role};
 
-/// A manifest as it travels: its exact bytes and the keyring's signature over them (Ed25519, RFC 8032).
+/// A manifest in transit: its exact bytes and the keyring's signature over them (Ed25519, RFC 8032).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedManifest {
-    /// The node, repeated outside so that a relay need not read the inside.
+    /// A copy of the manifest's node name, so that a relay need not parse the manifest.
     pub node: NodeName,
-    /// The generation, repeated likewise.
+    /// A copy of the manifest's generation.
     pub generation: u64,
-    /// [`Manifest::content`], repeated likewise.
+    /// A copy of [`Manifest::content`].
     pub content: Digest,
     /// The manifest as JSON; the signature is over these bytes.
     pub manifest: String,
@@ -21,58 +21,60 @@ pub struct SignedManifest {
 }
 
 impl SignedManifest {
-    /// The head of what was signed, if that is what is said outside. Whether it was signed is not looked at.
-    pub fn head(&self) -> Result<ManifestHead, HeadError> {
-        let head: ManifestHead = serde_json::from_str(&self.manifest).map_err(HeadError::Form)?;
-        let outside = [
-            ("node", head.node == self.node),
-            ("generation", head.generation == self.generation),
-            ("content", head.content == self.content),
+    /// Parses the manifest's header and checks that it matches the unsigned copies in `self`. Does not verify
+    /// the signature.
+    pub fn header(&self) -> Result<ManifestHeader, HeaderError> {
+        let header: ManifestHeader = serde_json::from_str(&self.manifest).map_err(HeaderError::Parse)?;
+        let copies = [
+            ("node", header.node == self.node),
+            ("generation", header.generation == self.generation),
+            ("content", header.content == self.content),
         ];
-        match outside.into_iter().find(|(_, same)| !same) {
-            Some((what, _)) => Err(HeadError::Outside(what)),
-            None => Ok(head),
+        match copies.into_iter().find(|(_, same)| !same) {
+            Some((field, _)) => Err(HeaderError::Mismatch(field)),
+            None => Ok(header),
         }
     }
 }
 
-/// What a relay understands of a manifest, whichever version of Castrum wrote it; all else is the node's business.
+/// The manifest fields that a relay reads. They are stable across Castrum versions; only the target node
+/// parses the rest.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct ManifestHead {
-    /// The version of the form of all else.
+pub struct ManifestHeader {
+    /// The format version of the full manifest.
     pub format_version: u32,
     /// The cluster.
     pub cluster: ClusterId,
-    /// The node that it is for.
+    /// The node that the manifest is for.
     pub node: NodeName,
-    /// What that node is for.
+    /// The node's role.
     pub role: Role,
-    /// Its number.
+    /// The manifest's generation.
     pub generation: u64,
-    /// The digest of all but the generation.
+    /// The manifest's content digest.
     pub content: Digest,
-    /// The agent that the node shall run, and that understands all else.
+    /// The agent binary that the node should run, which can parse the full manifest.
     pub agent: Blob,
     /// The masters.
     pub masters: Vec<Peer>,
-    components: Vec<ComponentHead>,
+    components: Vec<ComponentHeader>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct ComponentHead {
+struct ComponentHeader {
     #[serde(default)]
     bundle: Option<Blob>,
     #[serde(default)]
-    restore: Option<RestoreHead>,
+    restore: Option<RestoreHeader>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct RestoreHead {
+struct RestoreHeader {
     snapshot: Blob,
 }
 
-impl ManifestHead {
-    /// The blobs that the node needs, its agent among them.
+impl ManifestHeader {
+    /// The blobs that the node needs, including the agent binary.
     pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
         let needed = self.components.iter().flat_map(|component| {
             component.bundle.iter().chain(component.restore.as_ref().map(|restore| &restore.snapshot))
@@ -80,19 +82,19 @@ impl ManifestHead {
         needed.chain([&self.agent])
     }
 
-    /// Those of them that data is to be restored from.
+    /// The snapshots that the node restores data from.
     pub fn snapshots(&self) -> impl Iterator<Item = &Blob> {
         self.components.iter().filter_map(|component| Some(&component.restore.as_ref()?.snapshot))
     }
 }
 
-/// Why the head of a manifest is not taken.
+/// Why a manifest header is rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum HeadError {
+pub enum HeaderError {
     /// The signed bytes are not a manifest.
-    #[error("understand the head of the manifest")]
-    Form(#[source] serde_json::Error),
-    /// What is said outside is not what was signed inside.
-    #[error("its {0} is not what was signed")]
-    Outside(&'static str),
+    #[error("failed to parse the manifest header")]
+    Parse(#[source] serde_json::Error),
+    /// An unsigned copy of a field differs from the signed value.
+    #[error("the manifest's `{0}` differs from the signed value")]
+    Mismatch(&'static str),
 }

@@ -1,197 +1,226 @@
-//! What counts as a failure, and what would mend it.
+//! Compares measurements with requirements, and describes each failure with a hint.
 
 use std::collections::BTreeMap;
 
-use super::{Demands, DiskSeen, KernelDemand, Lack, Lookup, Measures, PeerSeen, Reached, Severity, Subject};
+use super::{
+    DiskMeasurement, KernelRequirement, Lookup, Measurements, PeerMeasurement, PreflightCategory,
+    PreflightFailure, Reachability, Requirements, Severity,
+};
 use crate::names::NodeName;
 use crate::network::{AGENT_PORT, Port};
 
-/// A machine of 2 GiB shows a little less; so much of what is asked for is enough, with a warning, in percent.
-const MEMORY_LENIENT: u64 = 90;
-/// Bundles and data folders have some thousand files, and images of workloads more.
-const INODES: u64 = 10_000;
-/// Asking takes part of a second, so clocks that agree may seem to differ by as much.
+/// Having this percentage of the required memory is only a warning, because a 2 GiB machine reports slightly
+/// less than 2 GiB.
+const MEMORY_TOLERANCE_PERCENT: u64 = 90;
+/// Bundles and data directories contain a few thousand files, and container images contain more.
+const MIN_FREE_INODES: u64 = 10_000;
+/// The clock skew that causes a warning. Smaller differences may be request latency.
 pub const CLOCK_WARNING_MS: u64 = 3_000;
-/// Logs of such nodes tell lies, and certificates may not hold yet.
+/// The clock skew that is an error: log timestamps mislead, and new certificates may not be valid yet.
 const CLOCK_ERROR_MS: u64 = 30_000;
-/// What would mend that.
-pub const SET_CLOCK: &str = "set the clock, and let it be kept: `timedatectl set-ntp true`";
-const PACKETS: &str =
-    "let packets pass, on both machines and between them: `castrum get firewall` prints what must";
+/// The hint for clock skew.
+pub const CLOCK_HINT: &str = "enable time synchronization: `timedatectl set-ntp true`";
+const FIREWALL_HINT: &str =
+    "allow the traffic on both machines and between them; `castrum get firewall` prints the required rules";
 
-/// What of `demands` a machine lacks that was measured as `measures`.
-pub fn judge(demands: &Demands, measures: &Measures) -> Vec<Lack> {
-    let mut judge = Judge { demands, lacks: Vec::new() };
-    judge.cpus(measures.millicpus);
-    judge.memory(measures.memory_mib);
-    judge.kernel(&measures.kernel);
-    judge.names(&measures.names);
-    if measures.bare {
-        judge.conflicts(measures.conflicts.as_deref());
-        judge.disks(&measures.disks);
-        judge.ports(measures);
-        for (peer, seen) in &measures.peers {
-            judge.peer(peer, seen);
+/// Returns the `requirements` that a machine with these `measurements` does not meet.
+pub fn evaluate_requirements(
+    requirements: &Requirements,
+    measurements: &Measurements,
+) -> Vec<PreflightFailure> {
+    let mut evaluator = Evaluator { requirements, failures: Vec::new() };
+    evaluator.cpus(measurements.millicpus);
+    evaluator.memory(measurements.memory_mib);
+    evaluator.kernel(&measurements.kernel);
+    evaluator.names(&measurements.names);
+    if measurements.is_fresh {
+        evaluator.conflicts(measurements.conflicts.as_deref());
+        evaluator.disks(&measurements.disks);
+        evaluator.ports(measurements);
+        for (peer, measured) in &measurements.peers {
+            evaluator.peer(peer, measured);
         }
     }
-    judge.lacks
+    evaluator.failures
 }
 
-struct Judge<'a> {
-    demands: &'a Demands,
-    lacks: Vec<Lack>,
+struct Evaluator<'a> {
+    requirements: &'a Requirements,
+    failures: Vec<PreflightFailure>,
 }
 
-impl Judge<'_> {
-    fn error(&mut self, subject: Subject, said: String, remedy: impl Into<String>) {
-        let ignored = self.demands.ignored.contains(&subject);
+impl Evaluator<'_> {
+    fn error(&mut self, category: PreflightCategory, message: String, hint: impl Into<String>) {
+        let ignored = self.requirements.ignored.contains(&category);
         let severity = if ignored { Severity::Warning } else { Severity::Error };
-        let said = if ignored { format!("{said} (ignored by the blueprint)") } else { said };
-        self.lacks.push(Lack { subject, severity, said, remedy: remedy.into(), peer: None });
+        let message = if ignored { format!("{message} (ignored by the blueprint)") } else { message };
+        self.failures.push(PreflightFailure { category, severity, message, hint: hint.into(), peer: None });
     }
 
-    /// An error that is between this node and another one.
-    fn between(&mut self, peer: &NodeName, subject: Subject, said: String, remedy: impl Into<String>) {
-        self.error(subject, said, remedy);
-        if let Some(lack) = self.lacks.last_mut() {
-            lack.peer = Some(peer.clone());
+    /// Records an error between this node and `peer`.
+    fn peer_error(
+        &mut self,
+        peer: &NodeName,
+        category: PreflightCategory,
+        message: String,
+        hint: impl Into<String>,
+    ) {
+        self.error(category, message, hint);
+        if let Some(failure) = self.failures.last_mut() {
+            failure.peer = Some(peer.clone());
         }
     }
 
-    fn unknown(&mut self, subject: Subject, what: &str) {
-        self.error(subject, format!("{what} could not be told"), "look at the log of its agent");
+    fn not_measured(&mut self, category: PreflightCategory, what: &str) {
+        self.error(category, format!("failed to determine {what}"), "check the agent log on the node");
     }
 
-    fn cpus(&mut self, seen: Option<u64>) {
-        let asked = self.demands.millicpus;
-        match seen {
-            _ if asked == 0 => {}
-            None => self.unknown(Subject::Cpus, "how many processors it has"),
-            Some(seen) if seen < asked => {
-                let said = format!(
-                    "it has {} processors, and what it shall carry asks for {}",
-                    processors(seen),
-                    processors(asked)
+    fn cpus(&mut self, measured: Option<u64>) {
+        let required = self.requirements.millicpus;
+        match measured {
+            _ if required == 0 => {}
+            None => self.not_measured(PreflightCategory::Cpus, "the number of CPUs"),
+            Some(measured) if measured < required => {
+                let message = format!(
+                    "the machine has {} CPUs, but its components require {}",
+                    format_cpus(measured),
+                    format_cpus(required)
                 );
-                self.error(Subject::Cpus, said, "give the machine more processors");
+                self.error(PreflightCategory::Cpus, message, "give the machine more CPUs");
             }
             Some(_) => {}
         }
     }
 
-    fn memory(&mut self, seen: Option<u64>) {
-        let asked = self.demands.memory_mib;
-        let Some(seen) = seen else {
-            if asked > 0 {
-                self.unknown(Subject::Memory, "how much memory it has");
+    fn memory(&mut self, measured: Option<u64>) {
+        let required = self.requirements.memory_mib;
+        let Some(measured) = measured else {
+            if required > 0 {
+                self.not_measured(PreflightCategory::Memory, "the amount of memory");
             }
             return;
         };
-        if seen >= asked {
+        if measured >= required {
             return;
         }
-        let said = format!("it has {seen} MiB of memory, and what it shall carry asks for {asked} MiB");
-        let remedy = "give the machine more memory";
-        if seen * 100 < asked * MEMORY_LENIENT {
-            return self.error(Subject::Memory, said, remedy);
+        let message =
+            format!("the machine has {measured} MiB of memory, but its components require {required} MiB");
+        let hint = "give the machine more memory";
+        if measured * 100 < required * MEMORY_TOLERANCE_PERCENT {
+            return self.error(PreflightCategory::Memory, message, hint);
         }
-        let (subject, severity) = (Subject::Memory, Severity::Warning);
-        self.lacks.push(Lack { subject, severity, said, remedy: remedy.to_owned(), peer: None });
+        let (category, severity) = (PreflightCategory::Memory, Severity::Warning);
+        self.failures.push(PreflightFailure {
+            category,
+            severity,
+            message,
+            hint: hint.to_owned(),
+            peer: None,
+        });
     }
 
-    /// Folders on the same file system share its space.
-    fn disks(&mut self, seen: &BTreeMap<String, DiskSeen>) {
-        let mut systems: BTreeMap<u64, (&DiskSeen, Vec<&str>, u64)> = BTreeMap::new();
-        for (folder, asked) in &self.demands.disk_mib {
-            let Some(disk) = seen.get(folder) else {
-                self.unknown(Subject::Disk, &format!("how much space there is for `{folder}`"));
+    /// Directories on the same file system share its free space.
+    fn disks(&mut self, measured: &BTreeMap<String, DiskMeasurement>) {
+        let mut systems: BTreeMap<u64, (&DiskMeasurement, Vec<&str>, u64)> = BTreeMap::new();
+        for (dir, required) in &self.requirements.disk_mib {
+            let Some(disk) = measured.get(dir) else {
+                self.not_measured(PreflightCategory::Disk, &format!("the free space for `{dir}`"));
                 continue;
             };
             let system = systems.entry(disk.device).or_insert((disk, Vec::new(), 0));
-            system.1.push(folder);
-            system.2 += asked;
+            system.1.push(dir);
+            system.2 += required;
         }
-        for (disk, folders, asked) in systems.into_values() {
-            let folders = listed(&folders);
-            if disk.free_mib < asked {
-                let said =
-                    format!("{} MiB are free for {folders}, and {asked} MiB are asked for", disk.free_mib);
-                let remedy = format!("make room there, or mount a larger disk at one of {folders}");
-                self.error(Subject::Disk, said, remedy);
+        for (disk, dirs, required) in systems.into_values() {
+            let dirs = quote_list(&dirs);
+            if disk.free_mib < required {
+                let message =
+                    format!("{} MiB are free for {dirs}, but {required} MiB are required", disk.free_mib);
+                let hint = format!("free up space, or mount a larger disk at one of {dirs}");
+                self.error(PreflightCategory::Disk, message, hint);
             }
-            if let Some(free) = disk.free_inodes.filter(|free| *free < INODES) {
-                let said = format!("the file system of {folders} takes only {free} more files");
+            if let Some(free) = disk.free_inodes.filter(|free| *free < MIN_FREE_INODES) {
+                let message = format!("the file system of {dirs} has only {free} free inodes");
                 self.error(
-                    Subject::Inodes,
-                    said,
-                    "remove files there, or make the file system with more inodes",
+                    PreflightCategory::Inodes,
+                    message,
+                    "delete files, or re-create the file system with more inodes",
                 );
             }
         }
     }
 
-    fn kernel(&mut self, seen: &BTreeMap<KernelDemand, u64>) {
-        let demands = self.demands;
-        for demand in &demands.kernel {
-            match (demand, seen.get(demand)) {
-                (_, None) => self.unknown(Subject::Kernel, &format!("whether the kernel has `{demand}`")),
-                (KernelDemand::Sysctl(name, least), Some(value)) if value < least => {
-                    let said = format!("`{name}` is {value}, and at least {least} is asked for");
-                    let remedy = format!("set it with `sysctl -w {name}={least}`, and in `/etc/sysctl.d/`");
-                    self.error(Subject::Kernel, said, remedy);
+    fn kernel(&mut self, measured: &BTreeMap<KernelRequirement, u64>) {
+        let requirements = self.requirements;
+        for requirement in &requirements.kernel {
+            match (requirement, measured.get(requirement)) {
+                (_, None) => self.not_measured(
+                    PreflightCategory::Kernel,
+                    &format!("whether the kernel has `{requirement}`"),
+                ),
+                (KernelRequirement::Sysctl(name, minimum), Some(value)) if value < minimum => {
+                    let message = format!("`{name}` is {value}, but at least {minimum} is required");
+                    let hint = format!("set it with `sysctl -w {name}={minimum}`, and in `/etc/sysctl.d/`");
+                    self.error(PreflightCategory::Kernel, message, hint);
                 }
-                (KernelDemand::Filesystem(name), Some(0)) => {
-                    let said = format!("the kernel does not know file systems of the kind `{name}`");
+                (KernelRequirement::Filesystem(name), Some(0)) => {
+                    let message = format!("the kernel does not support the `{name}` file system");
                     self.error(
-                        Subject::Kernel,
-                        said,
-                        format!("boot a kernel that has them, or `modprobe {name}`"),
+                        PreflightCategory::Kernel,
+                        message,
+                        format!("run `modprobe {name}`, or boot a kernel that supports it"),
                     );
                 }
-                (KernelDemand::Module(name), Some(0)) => {
-                    let said = format!("the kernel has no `{name}`, neither built in nor as a module");
-                    self.error(Subject::Kernel, said, "boot a kernel that has it, as those of Debian do");
+                (KernelRequirement::Module(name), Some(0)) => {
+                    let message = format!("the kernel has no `{name}`, neither built in nor as a module");
+                    self.error(
+                        PreflightCategory::Kernel,
+                        message,
+                        "boot a kernel that includes it, such as the Debian kernel",
+                    );
                 }
                 (_, Some(_)) => {}
             }
         }
     }
 
-    fn names(&mut self, seen: &BTreeMap<Lookup, Result<String, String>>) {
-        let demands = self.demands;
-        for lookup in &demands.names {
-            let (what, remedy) = match lookup {
+    fn names(&mut self, measured: &BTreeMap<Lookup, Result<String, String>>) {
+        let requirements = self.requirements;
+        for lookup in &requirements.names {
+            let (what, hint) = match lookup {
                 Lookup::HostName => (
-                    "its own host name",
-                    "add its name to `/etc/hosts` on the machine, or to the DNS that it asks",
+                    "the machine's host name",
+                    "add the host name to `/etc/hosts` on the machine, or to its DNS server",
                 ),
                 Lookup::Address => (
-                    "its own address",
-                    "add a PTR record to the DNS that it asks, or a line to its `/etc/hosts`",
+                    "the machine's address",
+                    "add a PTR record to the machine's DNS server, or a line to its `/etc/hosts`",
                 ),
             };
-            match seen.get(lookup) {
-                None => self.unknown(Subject::Names, &format!("whether {what} resolves")),
-                Some(Err(why)) => {
-                    self.error(Subject::Names, format!("{what} does not resolve: {why}"), remedy);
+            match measured.get(lookup) {
+                None => self.not_measured(PreflightCategory::Names, &format!("whether {what} resolves")),
+                Some(Err(reason)) => {
+                    self.error(PreflightCategory::Names, format!("{what} does not resolve: {reason}"), hint);
                 }
                 Some(Ok(_)) => {}
             }
         }
     }
 
-    fn ports(&mut self, measures: &Measures) {
-        let demands = self.demands;
-        for served in &demands.ports {
+    fn ports(&mut self, measurements: &Measurements) {
+        let requirements = self.requirements;
+        for served in &requirements.ports {
             let port = format!("{}/{}", served.port.number, served.port.protocol.as_str());
-            match measures.ports.get(&served.port) {
-                None => self.unknown(Subject::Ports, &format!("whether port {port} is free")),
+            match measurements.ports.get(&served.port) {
+                None => self.not_measured(PreflightCategory::Ports, &format!("whether port {port} is free")),
                 Some(Some(holder)) => {
-                    let said = format!(
-                        "port {port}, which {} will listen on, is held by {holder}",
-                        served.component
+                    let message =
+                        format!("port {port}, which {} needs, is in use by {holder}", served.component);
+                    self.error(
+                        PreflightCategory::Ports,
+                        message,
+                        "stop that process, or move it to another port",
                     );
-                    self.error(Subject::Ports, said, "stop that program, or let it listen on another port");
                 }
                 Some(None) => {}
             }
@@ -199,77 +228,79 @@ impl Judge<'_> {
     }
 }
 
-impl Judge<'_> {
+impl Evaluator<'_> {
     fn conflicts(&mut self, output: Option<&str>) {
-        let conflicts = &self.demands.conflicts;
+        let conflicts = &self.requirements.conflicts;
         if output.is_none() && !conflicts.is_empty() {
-            self.unknown(Subject::Conflicts, "whether conflicting software is installed");
+            self.not_measured(PreflightCategory::Conflicts, "whether conflicting software is installed");
         }
         for conflict in conflicts {
             if let Some(found) = output.and_then(|output| conflict.found_in(output)) {
-                self.error(Subject::Conflicts, found, &conflict.hint);
+                self.error(PreflightCategory::Conflicts, found, &conflict.hint);
             }
         }
     }
 
-    fn peer(&mut self, peer: &NodeName, seen: &PeerSeen) {
-        if let Some(why) = &seen.silent {
-            let said = format!("the agent of {peer} (port {AGENT_PORT}/tcp) cannot be reached: {why}");
-            return self.between(peer, Subject::Reach, said, PACKETS);
+    fn peer(&mut self, peer: &NodeName, measured: &PeerMeasurement) {
+        if let Some(reason) = &measured.agent_error {
+            let message = format!("the agent of {peer} (port {AGENT_PORT}/tcp) cannot be reached: {reason}");
+            return self.peer_error(peer, PreflightCategory::Reach, message, FIREWALL_HINT);
         }
-        if let Some(ports) = blocked(&seen.there) {
-            let said = format!("{peer} cannot be reached at {ports}");
-            self.between(peer, Subject::Reach, said, PACKETS);
+        if let Some(ports) = blocked(&measured.outbound) {
+            let message = format!("{peer} cannot be reached at {ports}");
+            self.peer_error(peer, PreflightCategory::Reach, message, FIREWALL_HINT);
         }
-        if let Some(ports) = blocked(&seen.here) {
-            let said = format!("{peer} cannot reach this node at {ports}");
-            self.between(peer, Subject::Reach, said, PACKETS);
+        if let Some(ports) = blocked(&measured.inbound) {
+            let message = format!("{peer} cannot reach this node at {ports}");
+            self.peer_error(peer, PreflightCategory::Reach, message, FIREWALL_HINT);
         }
-        let mtu = self.demands.mtu;
-        for (passes, way) in [(seen.full_there, "to"), (seen.full_here, "from")] {
+        let mtu = self.requirements.mtu;
+        for (passes, direction) in [(measured.mtu_outbound, "to"), (measured.mtu_inbound, "from")] {
             if passes == Some(false) {
-                let said = format!("packets of {mtu} bytes do not pass {way} {peer}");
-                let remedy =
-                    format!("set an MTU of {mtu} or more on both machines and on all that lies between them");
-                self.between(peer, Subject::Mtu, said, remedy);
+                let message = format!("packets of {mtu} bytes do not pass {direction} {peer}");
+                let hint =
+                    format!("set an MTU of at least {mtu} on both machines and on the network between them");
+                self.peer_error(peer, PreflightCategory::Mtu, message, hint);
             }
         }
-        self.clock(peer, seen.ahead_ms);
+        self.clock(peer, measured.ahead_ms);
     }
 
     fn clock(&mut self, peer: &NodeName, ahead_ms: i64) {
-        let off = ahead_ms.unsigned_abs();
-        let Some(severity) = clock_severity(off) else { return };
-        let word = if ahead_ms > 0 { "behind" } else { "ahead of" };
-        let said = format!("its clock is {} seconds {word} that of {peer}", off / 1000);
-        self.between(peer, Subject::Clock, said, SET_CLOCK);
-        if let Some(lack) = self.lacks.last_mut() {
-            lack.severity = lack.severity.max(severity);
+        let skew_ms = ahead_ms.unsigned_abs();
+        let Some(severity) = clock_severity(skew_ms) else { return };
+        let direction = if ahead_ms > 0 { "behind" } else { "ahead of" };
+        let message = format!("the clock is {} seconds {direction} that of {peer}", skew_ms / 1000);
+        self.peer_error(peer, PreflightCategory::Clock, message, CLOCK_HINT);
+        if let Some(failure) = self.failures.last_mut() {
+            failure.severity = failure.severity.max(severity);
         }
     }
 }
 
-/// How bad it is that two clocks differ by so many milliseconds, if it is.
-pub fn clock_severity(off: u64) -> Option<Severity> {
-    match off {
+/// The severity of a clock skew in milliseconds; `None` if the skew is acceptable.
+pub fn clock_severity(skew_ms: u64) -> Option<Severity> {
+    match skew_ms {
         0..CLOCK_WARNING_MS => None,
         CLOCK_WARNING_MS..CLOCK_ERROR_MS => Some(Severity::Warning),
         _ => Some(Severity::Error),
     }
 }
 
-/// The ports that cannot be reached, each with why.
-fn blocked(ports: &BTreeMap<Port, Reached>) -> Option<String> {
-    let blocked = ports.iter().filter_map(|(port, reached)| match reached {
-        Reached::Open | Reached::Closed => None,
-        Reached::Blocked(why) => Some(format!("{}/{} ({why})", port.number, port.protocol.as_str())),
+/// Lists the blocked ports with their errors; `None` if no port is blocked.
+fn blocked(ports: &BTreeMap<Port, Reachability>) -> Option<String> {
+    let blocked = ports.iter().filter_map(|(port, reachability)| match reachability {
+        Reachability::Open | Reachability::Closed => None,
+        Reachability::Blocked(reason) => {
+            Some(format!("{}/{} ({reason})", port.number, port.protocol.as_str()))
+        }
     });
     let blocked = blocked.collect::<Vec<_>>().join(", ");
     (!blocked.is_empty()).then_some(blocked)
 }
 
-/// `1500` as `1.5`.
-fn processors(thousandths: u64) -> String {
+/// Formats thousandths of a CPU: `1500` becomes `1.5`.
+fn format_cpus(thousandths: u64) -> String {
     let (whole, part) = (thousandths / 1000, thousandths % 1000);
     let part = format!("{part:03}");
     match part.trim_end_matches('0') {
@@ -278,6 +309,6 @@ fn processors(thousandths: u64) -> String {
     }
 }
 
-fn listed(folders: &[&str]) -> String {
-    folders.iter().map(|folder| format!("`{folder}`")).collect::<Vec<_>>().join(", ")
+fn quote_list(dirs: &[&str]) -> String {
+    dirs.iter().map(|dir| format!("`{dir}`")).collect::<Vec<_>>().join(", ")
 }

@@ -1,4 +1,4 @@
-//! What components ask of the machine that carries them, and what that makes for all of a role's nodes.
+//! Machine requirements of single components, and their sum for a role.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,94 +6,96 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Conflict, Subject};
+use super::{Conflict, PreflightCategory};
 use crate::names::{ComponentName, Role};
 use crate::network::Port;
 
-/// What one component asks of a machine, as a stack says it.
+/// The machine requirements of one component, as declared in the stack.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", default)]
-pub struct ComponentDemands {
-    /// Processors; `0.5` is half of one.
+pub struct ComponentRequirements {
+    /// The number of CPUs; `0.5` is half a CPU.
     pub cpus: f64,
     /// Memory, in MiB.
     #[serde(rename = "memoryMiB")]
     pub memory_mib: u64,
-    /// Space for its data, in MiB, beside its own files. It is asked of its first folder.
+    /// Disk space for the component's data in MiB, excluding its bundle. It applies to the component's first
+    /// data directory.
     #[serde(rename = "diskMiB")]
     pub disk_mib: u64,
-    /// What the kernel must be able to do.
-    pub kernel: BTreeSet<KernelDemand>,
-    /// What must resolve on the node.
+    /// Required kernel features.
+    pub kernel: BTreeSet<KernelRequirement>,
+    /// Name lookups that must succeed on the node.
     pub names: BTreeSet<Lookup>,
-    /// The size of packets that must pass between nodes unbroken, in bytes; 0: any will do.
+    /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement.
     pub mtu: u32,
     /// Software that must not be on the machine before the component is installed.
     pub conflicts: Vec<Conflict>,
 }
 
-/// Something that the kernel must be able to do.
+/// A required kernel feature.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub enum KernelDemand {
-    /// It knows a kind of file system: `filesystem:overlay`.
+pub enum KernelRequirement {
+    /// Support for a file system: `filesystem:overlay`.
     Filesystem(String),
-    /// It has something built in or as a module: `module:vxlan`.
+    /// A built-in or loadable module: `module:vxlan`.
     Module(String),
-    /// A setting has at least a value: `sysctl:fs.inotify.max_user_instances>=128`.
+    /// A minimum sysctl value: `sysctl:fs.inotify.max_user_instances>=128`.
     Sysctl(String, u64),
 }
 
-/// A text that is no kernel demand.
+/// A string is not a valid kernel requirement.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is none of `filesystem:NAME`, `module:NAME` and `sysctl:NAME>=NUMBER`")]
-pub struct KernelDemandError(String);
+#[error("`{0}` is not a kernel requirement: use `filesystem:NAME`, `module:NAME` or `sysctl:NAME>=NUMBER`")]
+pub struct KernelRequirementError(String);
 
-impl FromStr for KernelDemand {
-    type Err = KernelDemandError;
+impl FromStr for KernelRequirement {
+    type Err = KernelRequirementError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let error = || KernelDemandError(text.to_owned());
+        let error = || KernelRequirementError(text.to_owned());
         let is_name = |name: &str| {
             !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c))
         };
         let (kind, rest) = text.split_once(':').ok_or_else(error)?;
-        let (name, least) = rest.split_once(">=").map_or((rest, None), |(name, least)| (name, Some(least)));
-        match (kind, least.map(str::parse)) {
+        let (name, minimum) =
+            rest.split_once(">=").map_or((rest, None), |(name, minimum)| (name, Some(minimum)));
+        match (kind, minimum.map(str::parse)) {
             _ if !is_name(name) => Err(error()),
             ("filesystem", None) => Ok(Self::Filesystem(name.to_owned())),
             ("module", None) => Ok(Self::Module(name.to_owned())),
-            ("sysctl", Some(Ok(least))) => Ok(Self::Sysctl(name.to_owned(), least)),
+            ("sysctl", Some(Ok(minimum))) => Ok(Self::Sysctl(name.to_owned(), minimum)),
             _ => Err(error()),
         }
     }
 }
 
-impl fmt::Display for KernelDemand {
+impl fmt::Display for KernelRequirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Filesystem(name) => write!(f, "filesystem:{name}"),
             Self::Module(name) => write!(f, "module:{name}"),
-            Self::Sysctl(name, least) => write!(f, "sysctl:{name}>={least}"),
+            Self::Sysctl(name, minimum) => write!(f, "sysctl:{name}>={minimum}"),
         }
     }
 }
 
-impl TryFrom<String> for KernelDemand {
-    type Error = KernelDemandError;
+impl TryFrom<String> for KernelRequirement {
+    type Error = KernelRequirementError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()
     }
 }
 
-impl From<KernelDemand> for String {
-    fn from(demand: KernelDemand) -> Self {
-        demand.to_string()
+impl From<KernelRequirement> for String {
+    fn from(requirement: KernelRequirement) -> Self {
+        requirement.to_string()
     }
 }
 
-/// Something that must resolve on a node.
+/// A name lookup that must succeed on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Lookup {
@@ -105,35 +107,35 @@ pub enum Lookup {
 
 /// A port that a component will listen on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Served {
+pub struct ServedPort {
     /// The port.
     pub port: Port,
-    /// By whom.
+    /// The component that listens on the port.
     pub component: ComponentName,
     /// The roles whose nodes must reach it.
     pub from: BTreeSet<Role>,
 }
 
-/// What all that the nodes of a role carry asks of each of their machines.
+/// The combined requirements of all components that the nodes of a role run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Demands {
-    /// Thousandths of processors.
+pub struct Requirements {
+    /// CPU, in thousandths of a CPU.
     pub millicpus: u64,
     /// Memory, in MiB.
     pub memory_mib: u64,
-    /// Free space by folder, in MiB.
+    /// Free disk space by directory, in MiB.
     pub disk_mib: BTreeMap<String, u64>,
-    /// What the kernel must be able to do.
-    pub kernel: BTreeSet<KernelDemand>,
-    /// What must resolve on the node.
+    /// Required kernel features.
+    pub kernel: BTreeSet<KernelRequirement>,
+    /// Name lookups that must succeed on the node.
     pub names: BTreeSet<Lookup>,
-    /// The ports that its components will listen on.
-    pub ports: Vec<Served>,
-    /// The size of packets that must pass between nodes unbroken, in bytes; 0: any will do.
+    /// The ports that the components will listen on.
+    pub ports: Vec<ServedPort>,
+    /// The packet size in bytes that must pass between nodes without fragmentation; 0 for no requirement.
     pub mtu: u32,
     /// Software that must not be on the machine.
     pub conflicts: Vec<Conflict>,
-    /// What may fail all the same, since the blueprint says so.
-    pub ignored: BTreeSet<Subject>,
+    /// The categories in the blueprint's `preflight.ignore`. Their failures are only warnings.
+    pub ignored: BTreeSet<PreflightCategory>,
 }

@@ -1,6 +1,6 @@
-"""Prove this machine's SSH host keys to the installer with the join token.
+"""Authenticate this machine's SSH host keys to the CLI with the join token.
 
-Usage: python3 host_keys.py TOKEN_FILE [PROOF_FILE [KEY_FOLDER]]. Standard library only; safe to repeat.
+Usage: python3 host_keys.py TOKEN_FILE [PROOF_FILE [KEY_DIR]]. Standard library only; idempotent.
 """
 import glob
 import hashlib
@@ -19,16 +19,16 @@ def read_token(path):
     return token
 
 
-def main(token_file, proof_file="/run/castrum/hostkeys.proof", folder="/etc/ssh"):
+def main(token_file, proof_file="/run/castrum/hostkeys.proof", key_dir="/etc/ssh"):
     token = read_token(token_file)
     lines = []
-    for path in sorted(glob.glob(os.path.join(glob.escape(folder), "ssh_host_*_key.pub"))):
+    for path in sorted(glob.glob(os.path.join(glob.escape(key_dir), "ssh_host_*_key.pub"))):
         with open(path, encoding="utf-8") as file:
             kind, key = file.read().split()[:2]
         message = b"castrum-hostkey-v1\0" + f"{kind} {key}".encode("ascii")
         lines.append(f"{kind} {hmac.new(token, message, hashlib.sha256).hexdigest()}\n")
     if not lines:
-        sys.exit(f"no SSH host key in {folder}: run `ssh-keygen -A`")
+        sys.exit(f"no SSH host key in {key_dir}: run `ssh-keygen -A`")
     os.makedirs(os.path.dirname(proof_file), mode=0o755, exist_ok=True)
     with open(proof_file + ".new", "w", encoding="ascii") as file:
         file.writelines(lines)

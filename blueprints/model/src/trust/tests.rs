@@ -1,4 +1,4 @@
-//! Every way in which a proof could be bent, and that it is refused.
+//! Tests that tampered tokens, join requests and host key proofs are rejected.
 
 use super::*;
 
@@ -7,8 +7,8 @@ const OTHER_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIZZZZZZZabc=";
 
 fn token_for(cluster: &str, node: &str, incarnation: u64, expires: u64) -> JoinToken {
     let (cluster, node) = (cluster.parse().expect("an id"), node.parse().expect("a name"));
-    let terms = JoinTerms { cluster: &cluster, node: &node, incarnation, expires };
-    JoinToken::derive(&[7; 32], &terms)
+    let claims = JoinClaims { cluster: &cluster, node: &node, incarnation, expires };
+    JoinToken::derive(&[7; 32], &claims)
 }
 
 fn token() -> JoinToken {
@@ -26,7 +26,7 @@ fn statement() -> JoinStatement {
 }
 
 #[test]
-fn a_token_is_bound_to_each_of_its_terms() {
+fn token_depends_on_every_claim() {
     let all = [
         token(),
         token_for("0123456789ac", "masters-1", 1, 1000),
@@ -37,24 +37,24 @@ fn a_token_is_bound_to_each_of_its_terms() {
     let texts: BTreeSet<String> = all.iter().map(|token| token.expose().to_string()).collect();
     assert_eq!(texts.len(), all.len());
     assert_eq!(token().expose(), token().expose());
-    let terms = JoinTerms {
+    let claims = JoinClaims {
         cluster: &"0123456789ab".parse().expect("an id"),
         node: &"masters-1".parse().expect("a name"),
         incarnation: 1,
         expires: 1000,
     };
-    assert_ne!(JoinToken::derive(&[8; 32], &terms).expose(), token().expose());
+    assert_ne!(JoinToken::derive(&[8; 32], &claims).expose(), token().expose());
 }
 
 #[test]
-fn a_token_is_the_hmac_that_the_format_says() {
+fn token_matches_the_reference_hmac() {
     // Python: hmac.new(b"\7"*32, b"castrum-join-v1\0" + every field after its length in eight bytes, "sha256").
     let known = "14cd5db0b597b8ae779b4ff41edeaadf1e26817d208d063e81a03f847357a062";
     assert_eq!(token().expose().as_str(), known);
 }
 
 #[test]
-fn a_token_is_read_back_and_anything_else_is_refused_without_repeating_it() {
+fn token_round_trips_and_parse_errors_omit_the_input() {
     let text = token().expose();
     assert_eq!(JoinToken::parse(&format!("{}\n", *text)).expect("a token").expose(), text);
     for bad in ["", "zz", &text[1..], &text[2..], &format!("{}00", *text), &"+".repeat(64)] {
@@ -69,13 +69,13 @@ fn a_token_is_not_printed() {
 }
 
 #[test]
-fn a_proof_holds_for_its_token_and_its_statement_only() {
+fn proof_is_valid_only_for_its_token_and_statement() {
     let request = statement().prove(&token());
     assert_eq!(request.verify(&token()), Ok(()));
     let other_token = token_for("0123456789ab", "masters-1", 2, 1000);
     assert_eq!(request.verify(&other_token), Err(TrustError::WrongProof));
 
-    let bends: [fn(&mut JoinRequest); 8] = [
+    let tamperings: [fn(&mut JoinRequest); 8] = [
         |r| r.statement.node = "masters-2".parse().expect("a name"),
         |r| r.statement.incarnation = 2,
         |r| r.statement.csr.push(0),
@@ -85,15 +85,15 @@ fn a_proof_holds_for_its_token_and_its_statement_only() {
         |r| r.statement.nonce = Nonce::from_bytes([8; 32]),
         |r| r.proof = JoinProof::from_bytes([0; 32]),
     ];
-    for (index, bend) in bends.iter().enumerate() {
-        let mut bent = request.clone();
-        bend(&mut bent);
-        assert_eq!(bent.verify(&token()), Err(TrustError::WrongProof), "bend {index}");
+    for (index, tamper) in tamperings.iter().enumerate() {
+        let mut tampered = request.clone();
+        tamper(&mut tampered);
+        assert_eq!(tampered.verify(&token()), Err(TrustError::WrongProof), "tampering {index}");
     }
 }
 
 #[test]
-fn host_keys_that_would_say_more_in_a_known_hosts_file_are_refused() {
+fn host_keys_that_could_inject_known_hosts_entries_are_rejected() {
     for key in [
         "ssh-ed25519",
         "ssh-ed25519 AAAA comment",
@@ -111,7 +111,7 @@ fn host_keys_that_would_say_more_in_a_known_hosts_file_are_refused() {
 }
 
 #[test]
-fn a_request_survives_json_and_bent_json_is_refused() {
+fn join_request_round_trips_and_malformed_json_is_rejected() {
     let request = statement().prove(&token());
     let json = serde_json::to_string(&request).expect("json");
     assert!(!json.contains(token().expose().as_str()));
@@ -125,7 +125,7 @@ fn a_request_survives_json_and_bent_json_is_refused() {
 }
 
 #[test]
-fn a_token_enters_json_only_where_a_field_says_so() {
+fn token_is_serialized_only_by_fields_that_opt_in() {
     #[derive(Serialize, Deserialize)]
     struct Carrier {
         #[serde(with = "exposed_token")]
@@ -139,7 +139,7 @@ fn a_token_enters_json_only_where_a_field_says_so() {
 }
 
 #[test]
-fn a_host_key_is_proven_only_by_the_token_that_boot_data_carried() {
+fn host_key_proof_requires_the_token_from_user_data() {
     let line = |key| format!("ssh-ed25519 {}\n", host_key_proof(&token(), key).expect("a proof"));
     let proofs = format!("ssh-rsa {}\n{}", "0".repeat(64), line(KEY));
     assert_eq!(verify_host_key(&token(), KEY, &proofs), Ok(()));
@@ -147,12 +147,12 @@ fn a_host_key_is_proven_only_by_the_token_that_boot_data_carried() {
     let kind = || "ssh-ed25519".to_owned();
     let mismatch = Err(TrustError::HostKeyMismatch { kind: kind() });
     let not_proven = Err(TrustError::HostKeyNotProven { kind: kind() });
-    // Somebody in between shows their own key, with our proofs, or with those of a token of their own.
+    // A man in the middle presents another key, with the real proofs or with proofs from a different token.
     assert_eq!(verify_host_key(&token(), OTHER_KEY, &proofs), mismatch);
     let theirs = token_for("0123456789ab", "masters-1", 2, 1000);
     let forged = format!("ssh-ed25519 {}\n", host_key_proof(&theirs, OTHER_KEY).expect("a proof"));
     assert_eq!(verify_host_key(&token(), OTHER_KEY, &forged), mismatch);
-    // A proof for another type does not count, even if its code is right.
+    // A proof for another key type does not count, even if its MAC is correct.
     let other_type = line(KEY).replace("ssh-ed25519", "ssh-rsa");
     for nothing in ["", "\n\n", "ssh-ed25519", "ssh-ed25519 00", &other_type, &line(KEY).repeat(2000)] {
         assert_eq!(verify_host_key(&token(), KEY, nothing), not_proven, "{}", nothing.len());
@@ -161,7 +161,7 @@ fn a_host_key_is_proven_only_by_the_token_that_boot_data_carried() {
 }
 
 #[test]
-fn what_is_signed_names_its_kind() {
+fn signing_input_includes_the_kind() {
     assert_eq!(signing_input("m", b"ab"), b"castrum-sign-v1\0\0\0\0\0\0\0\0\x01m\0\0\0\0\0\0\0\x02ab");
     assert_ne!(signing_input("ma", b"b"), signing_input("m", b"ab"));
 }

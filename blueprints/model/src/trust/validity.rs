@@ -1,50 +1,50 @@
-//! From when until when a certificate holds, read from its bytes. Nothing is verified here: it is for showing, and for knowing
-//! when another one is due.
+//! Reads a certificate's validity period, for display and renewal. Does not verify the certificate.
 
 use serde::{Deserialize, Serialize};
 use x509_parser::time::ASN1Time;
 
 use crate::names::Timestamp;
 
-/// Below so many days people are warned.
-pub const WARNED_DAYS: u64 = 30;
+/// Castrum warns about certificates that expire within this many days.
+pub const EXPIRY_WARNING_DAYS: u64 = 30;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// From when until when a certificate holds, in milliseconds of Unix time.
+/// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Validity {
-    /// It holds from then on.
+    /// The start of the period (`notBefore`).
     pub from: Timestamp,
-    /// It does not hold any more after that.
+    /// The end of the period (`notAfter`).
     pub until: Timestamp,
 }
 
-/// Whether a certificate has to be seen to.
+/// How close a certificate is to expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Expiry {
-    /// It holds for long.
-    Far,
-    /// It ends within [`WARNED_DAYS`].
-    Near,
-    /// It has ended.
-    Past,
+    /// The certificate does not expire soon.
+    Valid,
+    /// The certificate expires within [`EXPIRY_WARNING_DAYS`].
+    ExpiringSoon,
+    /// The certificate has expired.
+    Expired,
 }
 
 impl Validity {
-    /// Reads it from a certificate in DER (RFC 5280, section 4.1.2.5); `None` if the bytes are no certificate.
-    pub fn of_der(der: &[u8]) -> Option<Self> {
+    /// Reads the period from a DER certificate (RFC 5280, section 4.1.2.5); `None` if the bytes are not a
+    /// certificate.
+    pub fn from_der(der: &[u8]) -> Option<Self> {
         let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
         let millis = |time: ASN1Time| Some(Timestamp(u64::try_from(time.timestamp()).ok()? * 1000));
         let validity = certificate.validity();
         Some(Self { from: millis(validity.not_before)?, until: millis(validity.not_after)? })
     }
 
-    /// Whether it has to be seen to.
+    /// How close the certificate is to expiry at `now`.
     pub fn expiry(&self, now: Timestamp) -> Expiry {
         match self.until.0.checked_sub(now.0) {
-            None | Some(0) => Expiry::Past,
-            Some(left) if left < WARNED_DAYS * DAY_MS => Expiry::Near,
-            Some(_) => Expiry::Far,
+            None | Some(0) => Expiry::Expired,
+            Some(left) if left < EXPIRY_WARNING_DAYS * DAY_MS => Expiry::ExpiringSoon,
+            Some(_) => Expiry::Valid,
         }
     }
 }
@@ -83,38 +83,38 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_of_time_are_read() {
+    fn parses_utc_time_and_generalized_time() {
         let der = certificate(value(UTC_TIME, b"240229235959Z"), value(GENERALIZED_TIME, b"21000301000000Z"));
-        let validity = Validity::of_der(&der).expect("a certificate");
+        let validity = Validity::from_der(&der).expect("a certificate");
         assert_eq!(
             validity,
             Validity { from: Timestamp(1_709_251_199_000), until: Timestamp(4_107_542_400_000) }
         );
         let der = certificate(value(UTC_TIME, b"700101000000Z"), value(UTC_TIME, b"700101000001Z"));
-        let validity = Validity::of_der(&der).expect("a certificate");
+        let validity = Validity::from_der(&der).expect("a certificate");
         assert_eq!((validity.from.0, validity.until.0), (0, 1000));
     }
 
     #[test]
-    fn what_is_no_certificate_has_no_validity_and_does_no_harm() {
+    fn malformed_certificates_have_no_validity_period() {
         let whole = certificate(value(UTC_TIME, b"240229235959Z"), value(UTC_TIME, b"250229235959Z"));
         for length in 0..whole.len() - 1 {
-            assert_eq!(Validity::of_der(&whole[..length]), None, "{length} bytes");
+            assert_eq!(Validity::from_der(&whole[..length]), None, "{length} bytes");
         }
         for wrong in ["241329235959Z", "24022923595", "24022923595\u{fc}Z", "690101000000Z", "-40229235959Z"]
         {
             let der = certificate(value(UTC_TIME, wrong.as_bytes()), value(UTC_TIME, b"250229235959Z"));
-            assert_eq!(Validity::of_der(&der), None, "{wrong}");
+            assert_eq!(Validity::from_der(&der), None, "{wrong}");
         }
     }
 
     #[test]
-    fn people_are_warned_a_month_before() {
+    fn expiry_warning_starts_30_days_ahead() {
         let validity = Validity { from: Timestamp(0), until: Timestamp(100 * DAY_MS) };
         let at = |days: u64| validity.expiry(Timestamp(days * DAY_MS));
         assert_eq!([at(70), at(71), at(99), at(100), at(101)], {
-            use Expiry::{Far, Near, Past};
-            [Far, Near, Near, Past, Past]
+            use Expiry::{Expired, ExpiringSoon, Valid};
+            [Valid, ExpiringSoon, ExpiringSoon, Expired, Expired]
         });
     }
 }

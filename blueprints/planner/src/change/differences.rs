@@ -1,136 +1,158 @@
-//! Two makeups of one component, difference by difference. What a setting means is told by where it is read, unless the
-//! stack says otherwise.
+//! Compares two configurations of one component. The impact of a changed setting is inferred from the
+//! templates that read it, unless the stack has a rule for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::render::mentions_in;
-use castrum_config::stack::{Class, Component, PROGRAM, Undo};
+use castrum_config::stack::{ChangeClass, Component, NEW_BINARY_REASON, Reversibility};
 use castrum_model::names::ComponentName;
 
-use super::{Difference, Holding};
+use super::{ComponentDeployment, Difference};
+use crate::lock::AppliedConfig;
 use crate::lock::Attribute;
-use crate::lock::Makeup;
 
-const CONFIG: &str = "its process reads another file";
-const AGAIN: &str = "its process is told to read the file again";
-const KEYS: &str = "its process reads those of its node, and they are to be other ones";
-const FOUNDED: &str = "it is read only when the component is founded, and would have no effect";
-const UNRECORDED: &str = "the lock file does not tell what was applied";
+const CONFIG: &str = "the process must restart to read the changed file";
+const RELOADS_FILE: &str = "the process reloads the changed file";
+const KEYS: &str = "the process reads the node's certificates and keys, which change";
+const BOOTSTRAP_ONLY: &str =
+    "the value is only read when the component is bootstrapped, so the change would have no effect";
+const UNRECORDED: &str = "the lock file does not record the applied configuration";
 
-/// A component as it shall be, to be compared with what it was.
-pub(super) struct Pair<'a> {
+/// The desired configuration of a component, for comparison with the applied ones.
+pub(super) struct ComponentComparison<'a> {
     pub(super) name: &'a ComponentName,
     pub(super) component: &'a Component,
     pub(super) templates: &'a BTreeMap<String, String>,
-    pub(super) wanted: &'a Makeup,
+    pub(super) desired: &'a AppliedConfig,
 }
 
-/// What no component of the stack is any more.
-pub(super) fn removal(known: &[Makeup]) -> Vec<Difference> {
-    let Some(last) = known.last() else { return Vec::new() };
-    let stopped = "it is stopped, and its data stays where it is".to_owned();
+/// The difference for a component that was removed from the stack.
+pub(super) fn removal(applied: &[AppliedConfig]) -> Vec<Difference> {
+    let Some(last) = applied.last() else { return Vec::new() };
+    let stopped = "the component is stopped and its data is left in place".to_owned();
     let (class, reason) = match (last.quorum, &last.unit) {
-        (true, _) => (Class::Forbidden, "it is the quorum store, and what it holds would be lost".to_owned()),
-        (false, Some(_)) => (Class::Restart, stopped),
-        (false, None) => (Class::Live, "nothing of it runs".to_owned()),
+        (true, _) => {
+            (ChangeClass::Forbidden, "the component is a quorum store, and its data would be lost".to_owned())
+        }
+        (false, Some(_)) => (ChangeClass::Restart, stopped),
+        (false, None) => (ChangeClass::Live, "the component has no running process".to_owned()),
     };
-    let remedy = last.quorum.then(|| "take the component back into the stack".to_owned());
-    vec![Difference { remedy, ..plain(Attribute::Removed, class, reason) }]
+    let hint = last.quorum.then(|| "add the component back to the stack".to_owned());
+    vec![Difference { hint, ..plain(Attribute::Removed, class, reason) }]
 }
 
-fn plain(attribute: Attribute, class: Class, reason: impl Into<String>) -> Difference {
+fn plain(attribute: Attribute, class: ChangeClass, reason: impl Into<String>) -> Difference {
     let reason = reason.into();
-    Difference { attribute, from: None, to: None, class, undo: Undo::Reversible, reason, remedy: None }
+    Difference {
+        attribute,
+        from: None,
+        to: None,
+        class,
+        reversibility: Reversibility::Reversible,
+        reason,
+        hint: None,
+    }
 }
 
-impl Pair<'_> {
-    /// The differences to each of `known`; of those with the same subject, the worst.
-    pub(super) fn to_all(&self, known: &[Makeup], holding: &Holding) -> Vec<Difference> {
+impl ComponentComparison<'_> {
+    /// The differences from each applied configuration. For each attribute, only the most disruptive one is
+    /// kept.
+    pub(super) fn compare_all(
+        &self,
+        applied: &[AppliedConfig],
+        deployment: &ComponentDeployment,
+    ) -> Vec<Difference> {
         let mut worst: BTreeMap<Attribute, Difference> = BTreeMap::new();
-        for difference in known.iter().flat_map(|before| self.to(before, holding)) {
-            let kept = worst.entry(difference.attribute.clone()).or_insert_with(|| difference.clone());
-            if (difference.class, difference.undo) > (kept.class, kept.undo) {
-                *kept = difference;
+        for difference in applied.iter().flat_map(|before| self.compare(before, deployment)) {
+            let entry = worst.entry(difference.attribute.clone()).or_insert_with(|| difference.clone());
+            if (difference.class, difference.reversibility) > (entry.class, entry.reversibility) {
+                *entry = difference;
             }
         }
-        let differing: usize = holding.differing.values().map(BTreeSet::len).sum();
-        if known.is_empty() && differing > 0 {
+        let differing: usize = deployment.differing.values().map(BTreeSet::len).sum();
+        if applied.is_empty() && differing > 0 {
             return vec![self.unrecorded()];
         }
-        let nodes = (worst.is_empty() && differing > holding.rekeyed).then(|| self.surroundings());
-        let keys = (holding.rekeyed > 0).then(|| plain(Attribute::Credentials, self.of_process(), KEYS));
+        let nodes = (worst.is_empty() && differing > deployment.rekeyed).then(|| self.node_list_difference());
+        let keys =
+            (deployment.rekeyed > 0).then(|| plain(Attribute::Credentials, self.process_impact(), KEYS));
         worst.into_values().chain(nodes).chain(keys).collect()
     }
 
-    fn to(&self, before: &Makeup, holding: &Holding) -> Vec<Difference> {
+    fn compare(&self, before: &AppliedConfig, deployment: &ComponentDeployment) -> Vec<Difference> {
         let mut all = self.roles(before);
-        let versions = self.versions(before, self.may_go_back(holding));
-        if versions.is_empty() && before.bundle != self.wanted.bundle {
-            all.push(plain(Attribute::Files, self.of_process(), "its process reads other files"));
+        let versions = self.versions(before, self.can_downgrade(deployment));
+        if versions.is_empty() && before.bundle != self.desired.bundle {
+            all.push(plain(
+                Attribute::Files,
+                self.process_impact(),
+                "the files that the process reads change",
+            ));
         }
         all.extend(versions);
         all.extend(self.account(before));
-        all.extend(self.folders(before));
+        all.extend(self.directories(before));
         all.extend(self.settings(before));
         all.extend(self.texts(before));
-        if before.founding.is_some() && before.founding != self.wanted.founding {
-            let class = self.component.changes.founding.unwrap_or(Class::Forbidden);
-            let keep = || "keep `membership.found` in the stack as it was".to_owned();
+        if before.bootstrap.is_some() && before.bootstrap != self.desired.bootstrap {
+            let class = self.component.changes.bootstrap.unwrap_or(ChangeClass::Forbidden);
+            let keep = || "revert `membership.bootstrap` in the stack".to_owned();
             all.push(Difference {
-                remedy: (class == Class::Forbidden).then(keep),
-                ..plain(Attribute::Bootstrap, class, FOUNDED)
+                hint: (class == ChangeClass::Forbidden).then(keep),
+                ..plain(Attribute::Bootstrap, class, BOOTSTRAP_ONLY)
             });
         }
-        if before.watched != self.wanted.watched {
-            all.push(plain(Attribute::Checks, Class::Live, "no process reads them"));
+        if before.metadata != self.desired.metadata {
+            all.push(plain(Attribute::Checks, ChangeClass::Live, "no process reads the checks"));
         }
-        if before.reload != self.wanted.reload {
-            all.push(plain(Attribute::ReloadedFiles, Class::Live, "no process reads it"));
+        if before.reload != self.desired.reload {
+            all.push(plain(Attribute::ReloadedFiles, ChangeClass::Live, "no process reads it"));
         }
         all
     }
 
-    /// What it takes when something changes that a process reads, if there is one.
-    fn of_process(&self) -> Class {
-        if self.wanted.unit.is_some() { Class::Restart } else { Class::Live }
+    /// The impact of changing something that the component's process reads, if it has a process.
+    fn process_impact(&self) -> ChangeClass {
+        if self.desired.unit.is_some() { ChangeClass::Restart } else { ChangeClass::Live }
     }
 
-    /// What it takes when one of its config files changes: whoever is to learn what a reload takes up is restarted.
-    fn of_file(&self, path: &str, before: &Makeup) -> Class {
-        let reloads = before.reload == self.wanted.reload && self.wanted.reload.contains(path);
-        if reloads { self.of_process().min(Class::Reload) } else { self.of_process() }
+    /// The impact of changing a config file. If the list of reloadable files changes too, the process is
+    /// restarted.
+    fn file_impact(&self, path: &str, before: &AppliedConfig) -> ChangeClass {
+        let reloads = before.reload == self.desired.reload && self.desired.reload.contains(path);
+        if reloads { self.process_impact().min(ChangeClass::Reload) } else { self.process_impact() }
     }
 
-    fn roles(&self, before: &Makeup) -> Vec<Difference> {
-        let left: BTreeSet<_> = before.roles.difference(&self.wanted.roles).collect();
-        let quorum = before.quorum || self.wanted.quorum;
-        if before.roles == self.wanted.roles || (left.is_empty() && !quorum) {
+    fn roles(&self, before: &AppliedConfig) -> Vec<Difference> {
+        let left: BTreeSet<_> = before.roles.difference(&self.desired.roles).collect();
+        let quorum = before.quorum || self.desired.quorum;
+        if before.roles == self.desired.roles || (left.is_empty() && !quorum) {
             return Vec::new();
         }
         let names = |roles: &BTreeSet<castrum_model::names::Role>| {
             roles.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(", ")
         };
         let (class, reason) = if quorum {
-            (Class::Forbidden, "it is a quorum store, whose members are the masters")
+            (ChangeClass::Forbidden, "the component is a quorum store, which must run on exactly the masters")
         } else {
-            (self.of_process(), "it is stopped where it is no longer carried")
+            (self.process_impact(), "the component is stopped on nodes of the removed roles")
         };
-        let (from, to) = (names(&before.roles), names(&self.wanted.roles));
-        let remedy = quorum.then(|| format!("leave its roles at {from}"));
-        vec![Difference { from: Some(from), to: Some(to), remedy, ..plain(Attribute::Roles, class, reason) }]
+        let (from, to) = (names(&before.roles), names(&self.desired.roles));
+        let hint = quorum.then(|| format!("set the component's roles back to {from}"));
+        vec![Difference { from: Some(from), to: Some(to), hint, ..plain(Attribute::Roles, class, reason) }]
     }
 
-    /// Whether a version may be gone back to however far that is. What a quorum store holds stays as it was until its last member has
-    /// left that version; of all else each node has taken its own further by itself, so that nobody may have.
-    fn may_go_back(&self, holding: &Holding) -> bool {
+    /// Whether a downgrade of any distance is safe. A quorum store keeps its data format until its last
+    /// member has upgraded. Other components migrate their data per node, so no node may have upgraded yet.
+    fn can_downgrade(&self, deployment: &ComponentDeployment) -> bool {
         if self.component.quorum {
-            return holding.same > 0;
+            return deployment.up_to_date > 0;
         }
-        holding.differing.is_empty() && holding.unknown == 0
+        deployment.differing.is_empty() && deployment.unknown == 0
     }
 
-    fn versions(&self, before: &Makeup, still: bool) -> Vec<Difference> {
-        let differing = self.wanted.versions.iter().filter_map(|(package, to)| {
+    fn versions(&self, before: &AppliedConfig, can_downgrade: bool) -> Vec<Difference> {
+        let differing = self.desired.versions.iter().filter_map(|(package, to)| {
             let from = before.versions.get(package)?;
             (from != to).then_some((package, from, to))
         });
@@ -139,165 +161,178 @@ impl Pair<'_> {
             let ends = Difference {
                 from: Some(from.clone()),
                 to: Some(to.clone()),
-                ..plain(Attribute::Version(package.clone()), self.of_process(), PROGRAM)
+                ..plain(Attribute::Version(package.clone()), self.process_impact(), NEW_BINARY_REASON)
             };
             match rule.filter(|rule| rule.package == *package) {
                 Some(rule) => {
-                    let step = rule.judge(from, to, still);
-                    let class = if step.class == Class::Forbidden { step.class } else { self.of_process() };
-                    Difference { class, undo: step.undo, reason: step.reason, remedy: step.remedy, ..ends }
+                    let step = rule.classify(from, to, can_downgrade);
+                    let class =
+                        if step.class == ChangeClass::Forbidden { step.class } else { self.process_impact() };
+                    Difference {
+                        class,
+                        reversibility: step.reversibility,
+                        reason: step.reason,
+                        hint: step.hint,
+                        ..ends
+                    }
                 }
-                // Whoever keeps data may have written it in a newer form.
-                None if !self.wanted.folders.is_empty() => Difference { undo: Undo::Compensable, ..ends },
+                // A component with data directories may have written data in a newer format.
+                None if !self.desired.directories.is_empty() => {
+                    Difference { reversibility: Reversibility::Compensable, ..ends }
+                }
                 None => ends,
             }
         };
         differing.map(difference).collect()
     }
 
-    fn account(&self, before: &Makeup) -> Option<Difference> {
-        if before.account == self.wanted.account {
+    fn account(&self, before: &AppliedConfig) -> Option<Difference> {
+        if before.account == self.desired.account {
             return None;
         }
         let name = |account: &Option<String>| account.clone().unwrap_or_else(|| "root".to_owned());
-        let (from, to) = (name(&before.account), name(&self.wanted.account));
-        let kept = before.folders.keys().any(|path| self.wanted.folders.contains_key(path));
-        let (class, reason, remedy) = if kept {
-            let remedy = Some(format!("leave the account at `{from}`"));
-            (Class::Forbidden, "what is in its data folders belongs to the account before", remedy)
+        let (from, to) = (name(&before.account), name(&self.desired.account));
+        let keeps_data = before.directories.keys().any(|path| self.desired.directories.contains_key(path));
+        let (class, reason, hint) = if keeps_data {
+            let hint = Some(format!("set the account back to `{from}`"));
+            (ChangeClass::Forbidden, "the files in its data directories belong to the previous account", hint)
         } else {
-            (self.of_process(), "its process runs as somebody else", None)
+            (self.process_impact(), "the process runs under a different account", None)
         };
-        Some(Difference {
-            from: Some(from),
-            to: Some(to),
-            remedy,
-            ..plain(Attribute::Account, class, reason)
-        })
+        Some(Difference { from: Some(from), to: Some(to), hint, ..plain(Attribute::Account, class, reason) })
     }
 
-    fn folders(&self, before: &Makeup) -> Vec<Difference> {
-        let wanted = &self.wanted.folders;
-        let gone = before.folders.keys().filter(|path| !wanted.contains_key(*path)).map(|path| Difference {
-            remedy: Some(format!("leave the folder `{path}` in the stack")),
-            ..plain(
-                Attribute::Directory(path.clone()),
-                Class::Forbidden,
-                "the data in it would be left behind, and the component would begin with none",
-            )
-        });
-        let other = wanted.iter().filter_map(|(path, to)| {
-            let from = before.folders.get(path);
-            let reason = if from.is_some() { "owner and mode are set" } else { "it is made" };
-            (from != Some(to) && before.account == self.wanted.account).then(|| Difference {
+    fn directories(&self, before: &AppliedConfig) -> Vec<Difference> {
+        let desired = &self.desired.directories;
+        let gone =
+            before.directories.keys().filter(|path| !desired.contains_key(*path)).map(|path| Difference {
+                hint: Some(format!("keep the directory `{path}` in the stack")),
+                ..plain(
+                    Attribute::Directory(path.clone()),
+                    ChangeClass::Forbidden,
+                    "the data in the directory would be left behind, and the component would start empty",
+                )
+            });
+        let other = desired.iter().filter_map(|(path, to)| {
+            let from = before.directories.get(path);
+            let reason = if from.is_some() { "owner and mode are set" } else { "the directory is created" };
+            (from != Some(to) && before.account == self.desired.account).then(|| Difference {
                 from: from.cloned(),
                 to: Some(to.clone()),
-                ..plain(Attribute::Directory(path.clone()), Class::Live, reason)
+                ..plain(Attribute::Directory(path.clone()), ChangeClass::Live, reason)
             })
         });
         gone.chain(other).collect()
     }
 
-    fn settings(&self, before: &Makeup) -> Vec<Difference> {
-        let differing = self.wanted.settings.iter().filter_map(|(setting, to)| {
+    fn settings(&self, before: &AppliedConfig) -> Vec<Difference> {
+        let differing = self.desired.settings.iter().filter_map(|(setting, to)| {
             let from = before.settings.get(setting)?;
             (from != to).then_some((setting, from, to))
         });
-        differing.map(|(setting, from, to)| self.setting(setting, &word(from), &word(to), before)).collect()
+        differing
+            .map(|(setting, from, to)| {
+                self.setting(setting, &display_value(from), &display_value(to), before)
+            })
+            .collect()
     }
 
-    fn setting(&self, setting: &str, from: &str, to: &str, before: &Makeup) -> Difference {
-        let (mut class, mut reason) = self.readers(setting, before);
+    fn setting(&self, setting: &str, from: &str, to: &str, before: &AppliedConfig) -> Difference {
+        let (mut class, mut reason) = self.setting_impact(setting, before);
         let rule = self.component.changes.settings.get(setting);
         if let Some(rule) = rule {
             class = rule.class.unwrap_or(class);
             reason.clone_from(&rule.reason);
         }
-        let remedy = (class == Class::Forbidden).then(|| {
-            format!("set `stack.settings.{}.{setting}` back to {from}, or make another cluster", self.name)
+        let hint = (class == ChangeClass::Forbidden).then(|| {
+            format!("set `stack.settings.{}.{setting}` back to {from}, or create a new cluster", self.name)
         });
         Difference {
             from: Some(from.to_owned()),
             to: Some(to.to_owned()),
-            undo: rule.map(|rule| rule.undo).unwrap_or_default(),
-            remedy,
+            reversibility: rule.map(|rule| rule.undo).unwrap_or_default(),
+            hint,
             ..plain(Attribute::Setting(setting.to_owned()), class, reason)
         }
     }
 
-    /// What a setting's change takes, by where it is read.
-    fn readers(&self, setting: &str, before: &Makeup) -> (Class, String) {
+    /// The impact of changing a setting, inferred from the templates that read it.
+    fn setting_impact(&self, setting: &str, before: &AppliedConfig) -> (ChangeClass, String) {
         let word = format!("settings.{setting}");
-        let founding = self.component.membership.as_ref().map(|membership| as_text(&membership.found));
-        if founding.is_some_and(|text| mentions_in(&text, &word)) {
-            return (Class::Forbidden, FOUNDED.to_owned());
+        let bootstrap = self.component.membership.as_ref().map(|membership| as_text(&membership.bootstrap));
+        if bootstrap.is_some_and(|text| mentions_in(&text, &word)) {
+            return (ChangeClass::Forbidden, BOOTSTRAP_ONLY.to_owned());
         }
-        match self.reading(&[&word], before) {
-            (Class::Live, _) => (Class::Live, "no process reads it".to_owned()),
-            (class, None) => (class, "its unit names it".to_owned()),
-            (Class::Reload, Some(path)) => {
-                (Class::Reload, format!("its process is told to read `{path}` again"))
+        match self.variable_impact(&[&word], before) {
+            (ChangeClass::Live, _) => (ChangeClass::Live, "no process reads it".to_owned()),
+            (class, None) => (class, "the systemd unit uses the setting".to_owned()),
+            (ChangeClass::Reload, Some(path)) => {
+                (ChangeClass::Reload, format!("the process reloads `{path}`"))
             }
-            (class, Some(path)) => (class, format!("its process reads it in `{path}`")),
+            (class, Some(path)) => (class, format!("the process reads the setting from `{path}`")),
         }
     }
 
-    /// What it takes when what some of `words` stands for changes, and the config file by which it does; `None` for the unit.
-    fn reading(&self, words: &[&str], before: &Makeup) -> (Class, Option<&str>) {
+    /// The impact of changing any of the template variables `words`, and the config file that causes it
+    /// (`None` for the unit).
+    fn variable_impact(&self, words: &[&str], before: &AppliedConfig) -> (ChangeClass, Option<&str>) {
         let mentions = |template: &String| words.iter().any(|word| self.template_mentions(template, word));
         let files = self.component.config.iter().filter(|(_, template)| mentions(template));
-        let files = files.map(|(path, _)| (self.of_file(path, before), Some(path.as_str())));
-        let unit = self.component.unit.iter().filter(|unit| mentions(unit)).map(|_| (Class::Restart, None));
+        let files = files.map(|(path, _)| (self.file_impact(path, before), Some(path.as_str())));
+        let unit =
+            self.component.unit.iter().filter(|unit| mentions(unit)).map(|_| (ChangeClass::Restart, None));
         let worst = files.chain(unit).rev().max_by_key(|(class, _)| *class);
-        worst.unwrap_or((Class::Live, None))
+        worst.unwrap_or((ChangeClass::Live, None))
     }
 
     fn template_mentions(&self, template: &str, word: &str) -> bool {
         self.templates.get(template).is_some_and(|text| mentions_in(text, word))
     }
 
-    fn texts(&self, before: &Makeup) -> Vec<Difference> {
-        let (old, new) = (&before.config, &self.wanted.config);
+    fn texts(&self, before: &AppliedConfig) -> Vec<Difference> {
+        let (old, new) = (&before.config, &self.desired.config);
         let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
         let differing = paths.into_iter().filter(|path| old.get(*path) != new.get(*path));
-        let told = |path: &String| {
-            let class = self.of_file(path, before);
+        let difference = |path: &String| {
+            let class = self.file_impact(path, before);
             plain(
                 Attribute::ConfigFile(path.clone()),
                 class,
-                if class == Class::Reload { AGAIN } else { CONFIG },
+                if class == ChangeClass::Reload { RELOADS_FILE } else { CONFIG },
             )
         };
-        let mut all: Vec<Difference> = differing.map(told).collect();
-        if before.unit != self.wanted.unit {
-            all.push(plain(Attribute::Unit, Class::Restart, "its process is started in another way"));
+        let mut all: Vec<Difference> = differing.map(difference).collect();
+        if before.unit != self.desired.unit {
+            all.push(plain(Attribute::Unit, ChangeClass::Restart, "the systemd unit changes"));
         }
         all
     }
 
-    /// Nothing of the component itself is otherwise: then it is what its files say of the cluster.
-    fn surroundings(&self) -> Difference {
-        let (class, _) = self.reading(&["node.", "masters", "nodes", "cluster."], self.wanted);
+    /// The difference when the component's own configuration is unchanged, so the cause must be the node data
+    /// in its templates.
+    fn node_list_difference(&self) -> Difference {
+        let (class, _) = self.variable_impact(&["node.", "masters", "nodes", "cluster."], self.desired);
         let reason = match class {
-            Class::Live => "no process reads it",
-            _ => "its files name nodes, and the nodes have changed",
+            ChangeClass::Live => "no process reads it",
+            _ => "its files list the cluster's nodes, which have changed",
         };
         plain(Attribute::Nodes, class, reason)
     }
 
-    /// Whoever applied it wrote nothing down: then only what cannot do harm is taken for harmless.
+    /// The difference when the applied configuration was not recorded. The change is forbidden unless it
+    /// cannot harm data.
     fn unrecorded(&self) -> Difference {
-        let (changes, keeps) = (&self.component.changes, !self.wanted.folders.is_empty());
-        let fixed = keeps || self.wanted.founding.is_some() || changes.versions.is_some();
+        let (changes, keeps) = (&self.component.changes, !self.desired.directories.is_empty());
+        let fixed = keeps || self.desired.bootstrap.is_some() || changes.versions.is_some();
         if !fixed {
-            return plain(Attribute::Unknown, self.of_process(), UNRECORDED);
+            return plain(Attribute::Unknown, self.process_impact(), UNRECORDED);
         }
-        let remedy = "take the lock file back from version control".to_owned();
-        Difference { remedy: Some(remedy), ..plain(Attribute::Unknown, Class::Forbidden, UNRECORDED) }
+        let hint = "restore the lock file from version control".to_owned();
+        Difference { hint: Some(hint), ..plain(Attribute::Unknown, ChangeClass::Forbidden, UNRECORDED) }
     }
 }
 
-fn word(value: &serde_json::Value) -> String {
+fn display_value(value: &serde_json::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 

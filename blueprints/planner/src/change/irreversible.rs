@@ -1,50 +1,53 @@
-//! What has no way back: data that stands on it is backed up before, once for each difference.
+//! Decides which irreversible changes need a backup first. Each difference is backed up once.
 //!
-//! That it was is written down, since whoever goes on with such a change may find the data where no backup can be taken.
+//! The backup is recorded in the state, because a run that resumes the change may be unable to take another
+//! one.
 
 use std::collections::BTreeSet;
 
-use castrum_config::stack::{Stack, Undo};
+use castrum_config::stack::{Reversibility, Stack};
 use castrum_model::names::ComponentName;
 
-use super::{Change, Difference, Holdings};
-use crate::lock::{ClusterState, Irreversible, IrreversibleChange};
+use super::{Change, DeployedVersions, Difference};
+use crate::lock::{ClusterState, IrreversibleChange, IrreversibleChanges};
 
-/// What of `changes` a backup is to be taken before: it has no way back, data stands on it that the stack can back up, and there
-/// was none before it yet, or data was written since, as it is until a node has begun. Nothing is while a restore is under way: what
-/// it replaces cannot be asked for.
+/// The irreversible differences in `changes` that need a backup first, because a component with backups
+/// depends on them. An earlier backup only counts once a node has begun the change, since data may have been
+/// written in between. Returns nothing during a restore, when the data cannot be read.
 pub fn to_back_up(
     stack: &Stack,
     changes: &[Change],
-    holdings: &Holdings,
+    deployed: &DeployedVersions,
     state: &ClusterState,
-) -> Irreversible {
+) -> IrreversibleChanges {
     if !state.restores().is_empty() {
-        return Irreversible::new();
+        return IrreversibleChanges::new();
     }
-    let for_good = changes
-        .iter()
-        .filter(|change| change.undo == Undo::Irreversible && carries_data(stack, &change.component));
-    let told = for_good.map(|change| {
-        let differences = change.differences.iter().filter(|one| one.undo == Undo::Irreversible);
+    let irreversible = changes.iter().filter(|change| {
+        change.reversibility == Reversibility::Irreversible
+            && affects_backed_up_data(stack, &change.component)
+    });
+    let recorded = irreversible.map(|change| {
+        let differences =
+            change.differences.iter().filter(|one| one.reversibility == Reversibility::Irreversible);
         (change.component.clone(), differences.map(record).collect::<BTreeSet<_>>())
     });
-    let is_new = |(name, told): &(ComponentName, BTreeSet<IrreversibleChange>)| {
-        let has_begun = holdings.of_component(name).same > 0;
-        !has_begun || state.backed_up_changes().get(name).is_none_or(|known| !told.is_subset(known))
+    let is_new = |(name, recorded): &(ComponentName, BTreeSet<IrreversibleChange>)| {
+        let has_begun = deployed.of_component(name).up_to_date > 0;
+        !has_begun || state.backed_up_changes().get(name).is_none_or(|known| !recorded.is_subset(known))
     };
-    told.filter(is_new).collect()
+    recorded.filter(is_new).collect()
 }
 
-/// Whether something that can be backed up is this component, or stands on it.
-fn carries_data(stack: &Stack, below: &ComponentName) -> bool {
+/// Whether `below` has backups, or a component with backups depends on it.
+fn affects_backed_up_data(stack: &Stack, below: &ComponentName) -> bool {
     let mut backed_up = stack.components.iter().filter(|(_, component)| component.backup.is_some());
-    backed_up.any(|(name, _)| stands_on(stack, name, below))
+    backed_up.any(|(name, _)| depends_on(stack, name, below))
 }
 
-fn stands_on(stack: &Stack, name: &ComponentName, below: &ComponentName) -> bool {
+fn depends_on(stack: &Stack, name: &ComponentName, below: &ComponentName) -> bool {
     let requires = stack.components.get(name).into_iter().flat_map(|component| &component.requires);
-    name == below || requires.into_iter().any(|required| stands_on(stack, required, below))
+    name == below || requires.into_iter().any(|required| depends_on(stack, required, below))
 }
 
 fn record(difference: &Difference) -> IrreversibleChange {

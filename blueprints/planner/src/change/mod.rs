@@ -1,15 +1,15 @@
-//! What a change means, told before anything is touched: each difference between what was applied and what is desired has
-//! a class, a reason, and how far it can be undone. Pure, and by data of the stack.
+//! Explains configuration changes before they are applied. Each difference between the applied and the
+//! desired configuration gets a class, a reason and a reversibility, based on rules in the stack.
 //!
 //! ```text
-//! lock file: Makeup as applied ─┐
-//! stack, blueprint: Makeup now ─┼──▶ Difference { what, from, to, class, undo, reason } ──▶ Change, by component
-//! observed, forecast: Holdings ─┘                       which nodes of which groups
+//! lock file: applied config         ─┐
+//! stack, blueprint: desired config  ─┼──▶ Difference ──▶ Change, per component
+//! observed, forecast: deployed      ─┘
 //! ```
 //!
-//! What was applied is pinned in the lock file and not in the working folder, so that nothing dangerous looks harmless when
-//! that is lost. A component that was begun to be changed keeps every makeup that some node may still have, until a run has
-//! converged; a difference to any of them counts.
+//! The applied configuration is stored in the lock file, not in the working directory, so that losing the
+//! directory cannot make a dangerous change look harmless. During a rollout, the lock file keeps every
+//! configuration that a node may still run until a run converges. A difference from any of them counts.
 
 mod differences;
 mod irreversible;
@@ -22,141 +22,160 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::stack::{Class, Stack, Undo};
+use castrum_config::stack::{ChangeClass, Reversibility, Stack};
 use castrum_model::names::{ComponentName, GroupName, NodeName};
 use serde::{Deserialize, Serialize};
 
-use crate::lock::{Applied, Attribute, ClusterState, Makeup, StateChange};
+use crate::lock::{AppliedConfig, AppliedConfigs, Attribute, ClusterState, StateChange};
 pub use irreversible::to_back_up;
 pub use machines::{
-    MachineChange, Remade, ShrunkVolume, begin_decommissions, forget_deleted_nodes, is_as_wanted,
-    replace_others, shrunk_volume,
+    MachineChange, MachineDiff, ShrunkVolume, begin_decommissions, forget_deleted_nodes,
+    matches_desired_spec, shrunk_volume, update_replacement_marks,
 };
 
-/// One thing that is otherwise than it was applied.
+/// One difference between the applied and the desired configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
     /// The attribute that differs.
     pub attribute: Attribute,
-    /// How it was applied, if that can be said in a few words.
+    /// The applied value, if it is short enough to show.
     pub from: Option<String>,
-    /// How it shall be, likewise.
+    /// The desired value, if it is short enough to show.
     pub to: Option<String>,
-    /// What it takes.
-    pub class: Class,
-    /// How far it can be undone.
-    pub undo: Undo,
-    /// Why it is of this class.
+    /// How disruptive the change is.
+    pub class: ChangeClass,
+    /// Whether the change can be undone.
+    pub reversibility: Reversibility,
+    /// Why the change has this class.
     pub reason: String,
-    /// What to do instead, where it is forbidden.
+    /// What to do instead, if the change is forbidden.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub remedy: Option<String>,
+    pub hint: Option<String>,
 }
 
-/// What is otherwise of one component, and where.
+/// The differences of one component, and the nodes that they affect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// The component.
     pub component: ComponentName,
-    /// The nodes that were heard and hold it otherwise, by group. Empty if none of those that carry it was heard.
+    /// The reachable nodes that run a different configuration, by group. Empty if no node that runs the
+    /// component is reachable.
     pub nodes: BTreeMap<GroupName, BTreeSet<NodeName>>,
-    /// The worst of the differences.
-    pub class: Class,
-    /// Likewise.
-    pub undo: Undo,
-    /// What is otherwise; the worst first.
+    /// The most disruptive class among the differences.
+    pub class: ChangeClass,
+    /// The worst reversibility among the differences.
+    pub reversibility: Reversibility,
+    /// The differences, most disruptive first.
     pub differences: Vec<Difference>,
 }
 
-/// What nodes hold of each component.
+/// Which nodes run the desired configuration of each component.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Holdings {
-    pub(crate) components: BTreeMap<ComponentName, Holding>,
-    /// What is known of all others: nothing, and where some place could not be looked at, not even that.
-    pub(crate) others: Holding,
+pub struct DeployedVersions {
+    pub(crate) components: BTreeMap<ComponentName, ComponentDeployment>,
+    /// The default for components without an entry. It counts one unknown node if a site could not be
+    /// observed.
+    pub(crate) others: ComponentDeployment,
 }
 
-/// What nodes hold of one component.
+/// Which nodes run the desired configuration of one component.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Holding {
-    /// The nodes that hold it otherwise than they shall.
+pub struct ComponentDeployment {
+    /// The nodes that run a configuration other than the desired one.
     pub differing: BTreeMap<GroupName, BTreeSet<NodeName>>,
-    /// How many of them are to have other certificates and keys, which its process reads.
+    /// How many of the differing nodes get new certificates and keys that the component reads.
     pub rekeyed: usize,
-    /// How many nodes hold it as they shall.
-    pub same: usize,
-    /// How many nodes may hold it that were not heard, or that are not declared.
+    /// How many nodes run the desired configuration.
+    pub up_to_date: usize,
+    /// How many unreachable or undeclared nodes may run the component.
     pub unknown: usize,
 }
 
-impl Holding {
-    /// Whether some node holds the component, or may hold it.
-    pub fn may_be_held(&self) -> bool {
-        !self.differing.is_empty() || self.same + self.unknown > 0
+impl ComponentDeployment {
+    /// Whether any node runs the component or may run it.
+    pub fn may_be_deployed(&self) -> bool {
+        !self.differing.is_empty() || self.up_to_date + self.unknown > 0
     }
 }
 
-impl Holdings {
-    /// What nodes hold of one component.
-    pub fn of_component(&self, name: &ComponentName) -> &Holding {
+impl DeployedVersions {
+    /// The deployment of one component.
+    pub fn of_component(&self, name: &ComponentName) -> &ComponentDeployment {
         self.components.get(name).unwrap_or(&self.others)
     }
 
-    /// The components that one node holds otherwise than it shall.
+    /// The components for which `node` does not run the desired configuration.
     pub fn differing_on(&self, node: &NodeName) -> impl Iterator<Item = &ComponentName> {
-        let differs = |holding: &Holding| holding.differing.values().any(|nodes| nodes.contains(node));
-        self.components.iter().filter(move |(_, holding)| differs(holding)).map(|(name, _)| name)
+        let differs = |deployment: &ComponentDeployment| {
+            deployment.differing.values().any(|nodes| nodes.contains(node))
+        };
+        self.components.iter().filter(move |(_, deployment)| differs(deployment)).map(|(name, _)| name)
     }
 }
 
-/// Compares what was applied with what shall be. In order of name; what is the same has no entry.
+/// Compares the applied with the desired configurations. Returns the changed components in order of name.
 pub fn changes(
-    applied: &Applied,
+    applied: &AppliedConfigs,
     stack: &Stack,
-    wanted: &BTreeMap<ComponentName, Makeup>,
-    holdings: &Holdings,
+    desired: &BTreeMap<ComponentName, AppliedConfig>,
+    deployed: &DeployedVersions,
 ) -> Vec<Change> {
     let none = Vec::new();
-    let names: BTreeSet<&ComponentName> = wanted.keys().chain(applied.keys()).collect();
+    let names: BTreeSet<&ComponentName> = desired.keys().chain(applied.keys()).collect();
     let change = |name: &ComponentName| {
-        let (known, holding) = (applied.get(name).unwrap_or(&none), holdings.of_component(name));
-        if !holding.may_be_held() {
+        let (previous, deployment) = (applied.get(name).unwrap_or(&none), deployed.of_component(name));
+        if !deployment.may_be_deployed() {
             return None;
         }
-        let (component, makeup) = (stack.components.get(name), wanted.get(name));
-        let differences = match component.zip(makeup) {
-            Some((component, wanted)) => {
-                let differing = differences::Pair { name, component, templates: &stack.templates, wanted };
-                differing.to_all(known, holding)
+        let (component, config) = (stack.components.get(name), desired.get(name));
+        let differences = match component.zip(config) {
+            Some((component, desired)) => {
+                let differing = differences::ComponentComparison {
+                    name,
+                    component,
+                    templates: &stack.templates,
+                    desired,
+                };
+                differing.compare_all(previous, deployment)
             }
-            None => differences::removal(known),
+            None => differences::removal(previous),
         };
-        Change::of(name, holding, differences)
+        Change::new(name, deployment, differences)
     };
     names.into_iter().filter_map(change).collect()
 }
 
 impl Change {
-    fn of(name: &ComponentName, holding: &Holding, mut differences: Vec<Difference>) -> Option<Self> {
-        differences.sort_by_key(|difference| Reverse((difference.class, difference.undo)));
+    fn new(
+        name: &ComponentName,
+        deployment: &ComponentDeployment,
+        mut differences: Vec<Difference>,
+    ) -> Option<Self> {
+        differences.sort_by_key(|difference| Reverse((difference.class, difference.reversibility)));
         let class = differences.iter().map(|difference| difference.class).max()?;
-        let undo = differences.iter().map(|difference| difference.undo).max()?;
-        Some(Self { component: name.clone(), nodes: holding.differing.clone(), class, undo, differences })
+        let undo = differences.iter().map(|difference| difference.reversibility).max()?;
+        Some(Self {
+            component: name.clone(),
+            nodes: deployment.differing.clone(),
+            class,
+            reversibility: undo,
+            differences,
+        })
     }
 
-    /// Those differences that are not to be.
+    /// The forbidden differences.
     pub fn forbidden(&self) -> impl Iterator<Item = &Difference> {
-        self.differences.iter().filter(|difference| difference.class == Class::Forbidden)
+        self.differences.iter().filter(|difference| difference.class == ChangeClass::Forbidden)
     }
 }
 
 /// Records the configurations that a run is about to roll out.
 pub fn begin_rollout(
     state: &mut ClusterState,
-    components: BTreeMap<ComponentName, Makeup>,
-    holdings: &Holdings,
+    components: BTreeMap<ComponentName, AppliedConfig>,
+    deployed: &DeployedVersions,
 ) {
     let applied = state.applied_components().keys();
-    let undeployed = applied.filter(|name| !holdings.of_component(name).may_be_held()).cloned().collect();
+    let undeployed = applied.filter(|name| !deployed.of_component(name).may_be_deployed()).cloned().collect();
     state.apply(StateChange::BeginRollout { components, undeployed });
 }

@@ -4,181 +4,204 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use castrum_model::manifest::Manifest;
-use castrum_model::membership::{Charter, Seat};
+use castrum_model::membership::{Member, MemberList};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_model::resource::MachineSeen;
+use castrum_model::resource::ObservedMachine;
 use castrum_model::status::Phase;
 
-use super::nodes::{Held, Standing, Standings, is_withheld, lacking};
+use super::nodes::{NodeState, NodeStates, ReachableNode, has_publish_failed, unmet_check};
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
-use crate::observed::{Heard, NodeSeen, Observed};
+use crate::observed::{Heartbeat, Observed, ObservedNode};
 use crate::plan::{StepId, UpgradeGate, WaitReason};
 
-/// Whether it is written down who the members are, of everything that has members that can be changed.
-pub(crate) fn are_pinned(desired: &Desired) -> bool {
-    let names = desired.renderer.chartered();
-    !names.is_empty() && names.iter().all(|name| charter(desired, name).is_some())
+/// Whether every component with changeable membership has a recorded member list.
+pub(crate) fn has_all_member_lists(desired: &Desired) -> bool {
+    let names = desired.renderer.components_with_member_list();
+    !names.is_empty() && names.iter().all(|name| member_list(desired, name).is_some())
 }
 
-/// Who the members of `name` are, if that is written down.
-pub(crate) fn charter<'a>(desired: &'a Desired, name: &ComponentName) -> Option<&'a Charter> {
-    desired.state.members().get(name).filter(|charter| !charter.seats.is_empty())
+/// The member list of `name`, if one is recorded.
+pub(crate) fn member_list<'a>(desired: &'a Desired, name: &ComponentName) -> Option<&'a MemberList> {
+    desired.state.members().get(name).filter(|list| !list.members.is_empty())
 }
 
-/// The seat of a node in whatever it is a member of.
-pub(crate) fn seat_of<'a>(desired: &'a Desired, node: &NodeName) -> Option<&'a Seat> {
-    desired.state.members().values().find_map(|charter| charter.seats.get(node))
+/// The node's entry in any member list.
+pub(crate) fn find_member<'a>(desired: &'a Desired, node: &NodeName) -> Option<&'a Member> {
+    desired.state.members().values().find_map(|list| list.members.get(node))
 }
 
-/// How many others are members beside a node; none where it is not written down who is.
-pub(crate) fn others(desired: &Desired, node: &NodeName) -> usize {
-    if !are_pinned(desired) {
+/// The smallest number of members other than `node` in any member list, or 0 if member lists are not
+/// recorded.
+pub(crate) fn other_member_count(desired: &Desired, node: &NodeName) -> usize {
+    if !has_all_member_lists(desired) {
         return 0;
     }
-    let beside = |charter: &Charter| charter.seats.keys().filter(|name| *name != node).count();
+    let beside = |list: &MemberList| list.members.keys().filter(|name| *name != node).count();
     desired.state.members().values().map(beside).min().unwrap_or_default()
 }
 
-/// Whether a node is one of those that others look for: every one but masters that are not members of everything.
-pub(crate) fn is_counted(desired: &Desired, name: &NodeName, node: &DesiredNode) -> bool {
-    let seated = |component: &&ComponentName| {
-        charter(desired, component).is_some_and(|charter| charter.seats.contains_key(name))
+/// Whether the node appears in other nodes' configuration. A master only does once it is a member of every
+/// clustered component.
+pub(crate) fn is_listed_to_peers(desired: &Desired, name: &NodeName, node: &DesiredNode) -> bool {
+    let is_member = |component: &&ComponentName| {
+        member_list(desired, component).is_some_and(|list| list.members.contains_key(name))
     };
-    node.role != Role::Master || !are_pinned(desired) || desired.renderer.chartered().iter().all(seated)
+    node.role != Role::Master
+        || !has_all_member_lists(desired)
+        || desired.renderer.components_with_member_list().iter().all(is_member)
 }
 
-/// Whether a master is a member of nothing, though members are written down: nothing depends on it yet.
-pub(crate) fn is_outside(desired: &Desired, name: &NodeName) -> bool {
-    are_pinned(desired) && seat_of(desired, name).is_none()
+/// Whether a master is in none of the recorded member lists, so that nothing depends on it yet.
+pub(crate) fn is_non_member(desired: &Desired, name: &NodeName) -> bool {
+    has_all_member_lists(desired) && find_member(desired, name).is_none()
 }
 
-/// Whether members are being changed.
+/// Whether a membership change is in progress.
 pub(crate) fn is_changing(desired: &Desired) -> bool {
-    desired.state.members().values().any(|charter| charter.change.is_some())
+    desired.state.members().values().any(|list| list.change.is_some())
 }
 
-/// What keeps a component from being started on a master that is no member yet.
-pub(super) fn awaited(desired: &Desired, held: &Held<'_>, name: &ComponentName) -> Option<WaitReason> {
-    let node = held.standing.node;
+/// Why the component cannot start yet on a master that is not a member, if it cannot.
+pub(super) fn membership_wait_reason(
+    desired: &Desired,
+    live: &ReachableNode<'_>,
+    name: &ComponentName,
+) -> Option<WaitReason> {
+    let node = live.node_state.node;
     if node.role != Role::Master {
         return None;
     }
 
-    if desired.renderer.has_charter(name) {
-        let Some(charter) = charter(desired, name) else {
+    if desired.renderer.has_member_list(name) {
+        let Some(list) = member_list(desired, name) else {
             return Some(WaitReason::InitialMembers { component: name.clone() });
         };
-        let seat = held.standing.address.and_then(|address| charter.seat_at(held.name, address));
-        return seat.is_none().then(|| WaitReason::Admission { component: name.clone() });
+        let member = live.node_state.address.and_then(|address| list.member_at(live.name, address));
+        return member.is_none().then(|| WaitReason::MemberAddition { component: name.clone() });
     }
-    let early = desired.renderer.needs_nodes(name) && !is_counted(desired, held.name, node);
+    let early = desired.renderer.needs_nodes(name) && !is_listed_to_peers(desired, live.name, node);
     early.then_some(WaitReason::FullMembership)
 }
 
-/// Whether a component waits on a master for that to become a member.
-pub(crate) fn is_kept_out(
+/// Whether the component must wait for this master to become a member.
+pub(crate) fn awaits_membership(
     desired: &Desired,
     name: &NodeName,
     node: &DesiredNode,
     component: &ComponentName,
 ) -> bool {
-    let seated = |charter: &Charter| charter.seats.contains_key(name);
-    let waits = if desired.renderer.has_charter(component) {
-        !charter(desired, component).is_some_and(seated)
+    let is_member = |list: &MemberList| list.members.contains_key(name);
+    let waits = if desired.renderer.has_member_list(component) {
+        !member_list(desired, component).is_some_and(is_member)
     } else {
-        desired.renderer.needs_nodes(component) && !is_counted(desired, name, node)
+        desired.renderer.needs_nodes(component) && !is_listed_to_peers(desired, name, node)
     };
     node.role == Role::Master && waits
 }
 
-/// Since when a member has been asked for the change that is under way.
-pub(crate) fn asked_since(
+/// When the executing member was given the pending member operation.
+pub(crate) fn operation_requested_at(
     draft: &Draft<'_>,
-    asked: Option<(&&NodeName, &Standing<'_>)>,
+    executor: Option<(&&NodeName, &NodeState<'_>)>,
     name: &ComponentName,
-    charter: &Charter,
+    list: &MemberList,
 ) -> Timestamp {
-    let Some((node, standing)) = asked else { return draft.now };
-    let order = |manifest: &Arc<Manifest>| manifest.orders.get(name).map(|order| order.serial);
-    let is_asked =
-        |seen: &NodeSeen| seen.manifest.as_ref().is_none_or(|held| order(held) == Some(charter.serial));
-    let seen = standing.seen;
-    // It is about to be: what it was given before says nothing of this.
-    if standing.heard.is_some() && !is_withheld(draft, node, standing) && !seen.is_some_and(is_asked) {
+    let Some((node, node_state)) = executor else { return draft.now };
+    let operation_serial = |published: &Arc<Manifest>| {
+        published.member_operations.get(name).map(|operation_serial| operation_serial.serial)
+    };
+    let has_operation = |observation: &ObservedNode| {
+        observation.manifest.as_ref().is_none_or(|manifest| operation_serial(manifest) == Some(list.serial))
+    };
+    let observation = node_state.observed;
+    // The operation is about to be published, so the time of the previous manifest does not apply.
+    if node_state.heartbeat.is_some()
+        && !has_publish_failed(draft, node, node_state)
+        && !observation.is_some_and(has_operation)
+    {
         return draft.now;
     }
-    seen.and_then(|seen| seen.published_at).unwrap_or(draft.now)
+    observation.and_then(|observation| observation.published_at).unwrap_or(draft.now)
 }
 
-pub(crate) fn charter_id(component: &ComponentName, serial: u64) -> StepId {
-    StepId::Charter { component: component.clone(), serial }
+pub(crate) fn member_list_step_id(component: &ComponentName, serial: u64) -> StepId {
+    StepId::SetMembers { component: component.clone(), serial }
 }
 
-/// The serial of the first members, who may come after others that are no more.
+/// The serial for the initial member list. It continues from an earlier list that was emptied.
 pub(crate) fn first_serial(desired: &Desired, name: &ComponentName) -> u64 {
     desired.state.members().get(name).map_or(0, |spent| spent.serial + 1)
 }
 
-/// Whether a node is to be a master, on the machine that it has.
-pub(crate) fn stays(desired: &Desired, node: &NodeName) -> bool {
+/// Whether the node remains a master on its current machine.
+pub(crate) fn remains_master(desired: &Desired, node: &NodeName) -> bool {
     let declared = desired.nodes.get(node).filter(|node| node.role == Role::Master);
     declared.is_some_and(|node| !desired.is_replaced(&node.machine))
 }
 
-/// How a member is.
+/// The health of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Health {
-    /// It is heard, and healthy.
-    Well,
-    /// It is not, and may be again.
-    Unwell(String),
-    /// Its machine is gone, or has become another one.
+pub(crate) enum MemberHealth {
+    /// The member is reachable and healthy.
+    Healthy,
+    /// The member is unreachable or unhealthy, but may recover.
+    Unhealthy(String),
+    /// The member's machine was deleted or replaced.
     Dead,
 }
 
-/// How the member `node` of `component` is.
+/// The health of member `node` of `component`.
 pub(crate) fn health(
     draft: &Draft<'_>,
-    standings: &Standings<'_>,
+    node_states: &NodeStates<'_>,
     component: &ComponentName,
     node: &NodeName,
-    seat: &Seat,
-) -> Health {
-    let heard = heard(draft, standings, node);
-    let healthy = is_healthy(heard, component);
+    member: &Member,
+) -> MemberHealth {
+    let heartbeat = recent_heartbeat(draft, node_states, node);
+    let healthy = is_healthy(heartbeat, component);
     match machine(draft.desired, draft.observed, node) {
-        // A place may for a while not show what is there.
-        None if heard.is_some() || is_hidden(draft.observed) => {
-            Health::Unwell(format!("the machine of {node} is not seen"))
+        // An eventually consistent provider may briefly omit an existing machine.
+        None if heartbeat.is_some() || has_unobserved_site(draft.observed) => {
+            MemberHealth::Unhealthy(format!("the machine of {node} was not observed"))
         }
-        None => Health::Dead,
-        Some(machine) if machine.address.is_some_and(|address| address != seat.address) && healthy => {
-            Health::Unwell(format!("the machine of {node} has another address than {}", seat.address))
+        None => MemberHealth::Dead,
+        Some(machine) if machine.address.is_some_and(|address| address != member.address) && healthy => {
+            MemberHealth::Unhealthy(format!(
+                "the machine of {node} no longer has the address {}",
+                member.address
+            ))
         }
-        Some(machine) if machine.address.is_some_and(|address| address != seat.address) => Health::Dead,
-        Some(_) if heard.is_none() => Health::Unwell(format!("{node} is not heard")),
-        Some(_) if !healthy => Health::Unwell(format!("{component} is not healthy on {node}")),
-        Some(_) => Health::Well,
+        Some(machine) if machine.address.is_some_and(|address| address != member.address) => {
+            MemberHealth::Dead
+        }
+        Some(_) if heartbeat.is_none() => MemberHealth::Unhealthy(format!("{node} is unreachable")),
+        Some(_) if !healthy => MemberHealth::Unhealthy(format!("{component} is not healthy on {node}")),
+        Some(_) => MemberHealth::Healthy,
     }
 }
 
-pub(crate) fn is_healthy(heard: Option<&Heard>, component: &ComponentName) -> bool {
-    let status = heard.and_then(|heard| heard.status.components.get(component));
+pub(crate) fn is_healthy(heartbeat: Option<&Heartbeat>, component: &ComponentName) -> bool {
+    let status = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(component));
     status.is_some_and(|status| status.phase == Phase::Healthy)
 }
 
-/// The last word of a node, declared or not, if it is recent.
-pub(crate) fn heard<'a>(draft: &Draft<'a>, standings: &Standings<'a>, node: &NodeName) -> Option<&'a Heard> {
-    if let Some(standing) = standings.get(node) {
-        return standing.heard;
+/// The node's last heartbeat if it is recent, even if the node is no longer declared.
+pub(crate) fn recent_heartbeat<'a>(
+    draft: &Draft<'a>,
+    node_states: &NodeStates<'a>,
+    node: &NodeName,
+) -> Option<&'a Heartbeat> {
+    if let Some(node_state) = node_states.get(node) {
+        return node_state.heartbeat;
     }
-    let silence = u64::from(draft.desired.limits.silence_seconds) * 1000;
-    let heard = draft.observed.nodes.get(node)?.heard.as_ref()?;
-    Some(heard).filter(|heard| draft.now.since(heard.at) < silence)
+    let timeout_ms = u64::from(draft.desired.limits.heartbeat_seconds) * 1000;
+    let heartbeat = draft.observed.nodes.get(node)?.heartbeat.as_ref()?;
+    Some(heartbeat).filter(|heartbeat| draft.now.since(heartbeat.at) < timeout_ms)
 }
 
-fn machine<'a>(desired: &Desired, observed: &'a Observed, node: &NodeName) -> Option<&'a MachineSeen> {
+fn machine<'a>(desired: &Desired, observed: &'a Observed, node: &NodeName) -> Option<&'a ObservedMachine> {
     let path = path_of(desired, observed, node)?;
     observed.resources.get(&path)?.machine.as_ref()
 }
@@ -189,58 +212,65 @@ fn path_of(desired: &Desired, observed: &Observed, node: &NodeName) -> Option<Re
     declared.or_else(|| observed.resources.keys().find(named).cloned())
 }
 
-/// Whether the machine of a node that is seen nowhere may be there all the same: in whatever site cannot be seen, since nodes move.
-fn is_hidden(observed: &Observed) -> bool {
-    !observed.blind.is_empty()
+/// Whether a missing machine may still exist. Nodes can move, so any unobserved site may contain it.
+fn has_unobserved_site(observed: &Observed) -> bool {
+    !observed.unobserved.is_empty()
 }
 
-/// How many members of anything have a machine that may be there, and how many members there are.
-pub(crate) fn seats_there(desired: &Desired, observed: &Observed) -> (usize, usize) {
-    let all = seated(desired).len();
-    (all - members_missed(desired, observed).len(), all)
+/// The number of members whose machine may exist, and the total number of members.
+pub(crate) fn count_present_members(desired: &Desired, observed: &Observed) -> (usize, usize) {
+    let all = all_members(desired).len();
+    (all - missing_members(desired, observed).len(), all)
 }
 
-/// The members of anything whose machine no place shows, though all places were seen.
-pub fn members_missed<'a>(desired: &'a Desired, observed: &Observed) -> BTreeSet<&'a NodeName> {
-    let missed = |node: &&NodeName| machine(desired, observed, node).is_none() && !is_hidden(observed);
-    seated(desired).into_iter().filter(missed).collect()
+/// The members whose machine is missing although all sites were observed.
+pub fn missing_members<'a>(desired: &'a Desired, observed: &Observed) -> BTreeSet<&'a NodeName> {
+    let missed =
+        |node: &&NodeName| machine(desired, observed, node).is_none() && !has_unobserved_site(observed);
+    all_members(desired).into_iter().filter(missed).collect()
 }
 
-fn seated(desired: &Desired) -> BTreeSet<&NodeName> {
-    desired.state.members().values().flat_map(|charter| charter.seats.keys()).collect()
+fn all_members(desired: &Desired) -> BTreeSet<&NodeName> {
+    desired.state.members().values().flat_map(|list| list.members.keys()).collect()
 }
 
-/// Whether nothing depends any more on a machine, by the name of its node. Who is being let in may be a member already.
-pub(crate) fn may_vanish(desired: &Desired, node: &NodeName) -> bool {
-    let mut changes = desired.state.members().values().filter_map(|charter| charter.change.as_ref());
-    seat_of(desired, node).is_none()
+/// Whether the node's machine can be deleted without affecting membership. A node that is being added may
+/// already be a member.
+pub(crate) fn is_safe_to_delete(desired: &Desired, node: &NodeName) -> bool {
+    let mut changes = desired.state.members().values().filter_map(|list| list.change.as_ref());
+    find_member(desired, node).is_none()
         && !changes.any(|pending| pending.node == *node)
-        && !desired.state.bootstrap_nodes().values().any(|founder| founder == node)
+        && !desired.state.bootstrap_nodes().values().any(|bootstrap_node| bootstrap_node == node)
 }
 
-/// What a member's checks for changes lack.
-pub(crate) struct Unreplicated {
+/// An upgrade gate that a member has not passed.
+pub(crate) struct UnmetUpgradeGate {
     pub(crate) since: Timestamp,
     pub(crate) gate: Box<UpgradeGate>,
-    pub(crate) seen: String,
+    pub(crate) detail: String,
 }
 
-/// What the checks for changes of `name` lack on those with a vote, but for one that is about to change.
-pub(crate) fn unreplicated(
+/// The first unmet upgrade gate of `name` on a voting member, ignoring the member that is about to change.
+pub(crate) fn unmet_upgrade_gate(
     draft: &Draft<'_>,
-    standings: &Standings<'_>,
+    node_states: &NodeStates<'_>,
     name: &ComponentName,
-    but_for: Option<&NodeName>,
-) -> Option<Unreplicated> {
-    let charter = &draft.desired.state.members()[name];
-    let voters = charter.voters().filter(|(node, _)| Some(*node) != but_for);
-    for (node, standing) in voters.filter_map(|(node, _)| Some((node, standings.get(node)?))) {
-        let Some(heard) = standing.heard else { continue };
-        let after =
-            standing.seen.and_then(|seen| seen.since.get(name)).map(|(_, at)| *at).unwrap_or_default();
-        for (check, holds) in draft.desired.renderer.checks_for_changes(name) {
-            let result = heard.status.components.get(name).and_then(|status| status.checks.get(check));
-            let Some((since, seen)) = lacking(heard, result, after, draft.observed.listening_since()) else {
+    except: Option<&NodeName>,
+) -> Option<UnmetUpgradeGate> {
+    let list = &draft.desired.state.members()[name];
+    let voters = list.voters().filter(|(node, _)| Some(*node) != except);
+    for (node, node_state) in voters.filter_map(|(node, _)| Some((node, node_states.get(node)?))) {
+        let Some(heartbeat) = node_state.heartbeat else { continue };
+        let after = node_state
+            .observed
+            .and_then(|detail| detail.since.get(name))
+            .map(|(_, at)| *at)
+            .unwrap_or_default();
+        for (check, holds) in draft.desired.renderer.upgrade_gates(name) {
+            let result = heartbeat.status.components.get(name).and_then(|status| status.checks.get(check));
+            let Some((since, detail)) =
+                unmet_check(heartbeat, result, after, draft.observed.listening_since())
+            else {
                 continue;
             };
             let gate = Box::new(UpgradeGate {
@@ -249,7 +279,7 @@ pub(crate) fn unreplicated(
                 check: check.to_owned(),
                 description: holds.to_owned(),
             });
-            return Some(Unreplicated { since, gate, seen });
+            return Some(UnmetUpgradeGate { since, gate, detail });
         }
     }
     None

@@ -6,174 +6,175 @@ use std::net::IpAddr;
 use castrum_config::render::Renderer;
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
-use castrum_model::planted;
 use castrum_model::resource::ResourceSpec;
 use castrum_model::status::{
-    CheckResult, ComponentStatus, FellBack, GivenUp, NodeStatus, Phase, UNIT_CHECK, Verdict,
+    CheckResult, ComponentStatus, FailedAgentUpdate, NodeStatus, Phase, RolledBack, UNIT_CHECK, Verdict,
 };
-use castrum_model::wire::Published;
+use castrum_model::wire::ManifestVersion;
 
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
-use crate::observed::{Heard, NodeSeen, Observed};
+use crate::observed::{Heartbeat, Observed, ObservedNode};
 use crate::plan::StepId;
 
-/// Where a node stands this round.
-pub(crate) struct Standing<'a> {
+/// The desired and observed state of a node in this round.
+pub(crate) struct NodeState<'a> {
     pub(crate) node: &'a DesiredNode,
-    /// Its address inside the cluster, once its machine has one.
+    /// The node's cluster address, once its machine has one.
     pub(crate) address: Option<IpAddr>,
-    /// Its last word, if it is recent.
-    pub(crate) heard: Option<&'a Heard>,
-    /// What is known of it beside that.
-    pub(crate) seen: Option<&'a NodeSeen>,
-    /// Whether a manifest is on its way to it.
-    pub(crate) giving: bool,
-    /// Whether it holds up nobody any more.
-    pub(crate) set_aside: bool,
+    /// The node's last heartbeat, if it is recent.
+    pub(crate) heartbeat: Option<&'a Heartbeat>,
+    /// Everything else that was observed about the node.
+    pub(crate) observed: Option<&'a ObservedNode>,
+    /// Whether this round publishes a manifest to the node.
+    pub(crate) publishing: bool,
+    /// Whether the node is marked as failed, so that other nodes no longer wait for it.
+    pub(crate) failed: bool,
 }
 
-impl<'a> Standing<'a> {
-    /// The manifest that it has yet to take up.
-    pub(crate) fn awaited(&self) -> Option<&'a Published> {
-        self.seen?.awaited()
+impl<'a> NodeState<'a> {
+    /// The published manifest that the node has not applied yet.
+    pub(crate) fn pending_manifest(&self) -> Option<&'a ManifestVersion> {
+        self.observed?.pending_manifest()
     }
 }
 
-pub(crate) type Standings<'a> = BTreeMap<&'a NodeName, Standing<'a>>;
+pub(crate) type NodeStates<'a> = BTreeMap<&'a NodeName, NodeState<'a>>;
 
-/// A node that is heard.
-pub(crate) struct Held<'a> {
+/// A node with a recent heartbeat.
+pub(crate) struct ReachableNode<'a> {
     pub(crate) name: &'a NodeName,
-    pub(crate) standing: &'a Standing<'a>,
-    pub(crate) heard: &'a Heard,
+    pub(crate) node_state: &'a NodeState<'a>,
+    pub(crate) heartbeat: &'a Heartbeat,
 }
 
-impl Held<'_> {
-    /// When its newest manifest was first known to be held by a master.
+impl ReachableNode<'_> {
+    /// When the node's newest manifest was first known to be stored on a master.
     pub(crate) fn published_at(&self) -> Option<Timestamp> {
-        self.standing.seen?.published_at
+        self.node_state.observed?.published_at
     }
 }
 
-/// What one node shall run next, as far as changes need it.
-pub(crate) struct Prospect<'a> {
-    /// The content of its next manifest.
+/// The pending update of one node, as input to the rollout.
+pub(crate) struct NodeUpdate<'a> {
+    /// The content digest of the node's next manifest.
     pub(crate) content: Digest,
-    /// The components that run on it and are to be otherwise.
+    /// The running components that the update changes.
     pub(crate) differing: Vec<&'a ComponentName>,
-    /// Whether its agent is to be another.
+    /// Whether the update changes the node's agent.
     pub(crate) agent: AgentChange,
-    /// Whether the masters hold that content for it.
-    pub(crate) given: bool,
-    /// Whether all that it carries is open.
-    pub(crate) whole: bool,
-    /// That the node went back from this very change, unless it is to be tried once more.
-    pub(crate) failed: Option<&'a FellBack>,
+    /// Whether a manifest with this content is already published.
+    pub(crate) published: bool,
+    /// Whether the manifest enables every component of the node's role.
+    pub(crate) complete: bool,
+    /// The node's rollback of this same update, unless a retry was requested.
+    pub(crate) failed: Option<&'a RolledBack>,
 }
 
-impl Prospect<'_> {
-    /// Whether it is still to be given to the node, and changes something there.
+impl NodeUpdate<'_> {
+    /// Whether to publish the update: it changes the agent or a component, is neither published nor rolled back,
+    /// and any new agent binary is uploaded.
     pub(crate) fn is_due(&self) -> bool {
         let other = self.agent == AgentChange::Due || !self.differing.is_empty();
-        !self.given && other && self.agent != AgentChange::NotInDepot && self.failed.is_none()
+        !self.published && other && self.agent != AgentChange::NotUploaded && self.failed.is_none()
     }
 
-    /// Whether the masters hold all for it that it shall run.
-    pub(crate) fn has_all(&self) -> bool {
-        self.given && self.whole
+    /// Whether the node's complete desired manifest is published.
+    pub(crate) fn is_fully_published(&self) -> bool {
+        self.published && self.complete
     }
 
-    /// Whether the node does not run yet all that it shall.
+    /// Whether the node runs an outdated agent or component.
     pub(crate) fn is_behind(&self) -> bool {
         self.agent != AgentChange::None || !self.differing.is_empty()
     }
 }
 
-/// What becomes of the agent that a node runs.
+/// Whether the node's agent must be updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AgentChange {
-    /// It stays.
+    /// The agent is up to date.
     None,
-    /// Another comes.
+    /// The agent must be updated.
     Due,
-    /// Another is to come, and no depot has it.
-    NotInDepot,
+    /// The agent must be updated, but no artifact store has the new binary.
+    NotUploaded,
 }
 
-pub(crate) type Prospects<'a> = BTreeMap<&'a NodeName, Prospect<'a>>;
+pub(crate) type NodeUpdates<'a> = BTreeMap<&'a NodeName, NodeUpdate<'a>>;
 
-/// Whether the node runs what the masters hold for it.
-pub(crate) fn has_taken_up(standing: &Standing<'_>) -> bool {
-    standing.heard.is_some()
-        && !standing.giving
-        && (planted!(OldHealthCounts) || standing.awaited().is_none())
+/// Whether the node has applied its latest published manifest.
+pub(crate) fn has_applied_manifest(node_state: &NodeState<'_>) -> bool {
+    node_state.heartbeat.is_some() && !node_state.publishing && node_state.pending_manifest().is_none()
 }
 
-/// Whether a node is about to change, or does. One that went back from its change is at rest.
-pub(crate) fn is_giving_or_changing(standing: &Standing<'_>) -> bool {
-    let changes = |heard: &Heard| !has_taken_up(standing) && heard.status.fell_back.is_none();
-    standing.giving || standing.heard.is_some_and(changes)
+/// Whether the node is applying a change or is about to receive one. A node that rolled back is idle.
+pub(crate) fn is_updating(node_state: &NodeState<'_>) -> bool {
+    let changes =
+        |heartbeat: &Heartbeat| !has_applied_manifest(node_state) && heartbeat.status.rolled_back.is_none();
+    node_state.publishing || node_state.heartbeat.is_some_and(changes)
 }
 
-/// Whether the node is heard, runs what it was given, all of that is healthy, and it has not given up the agent that it
-/// shall run.
-pub(crate) fn is_well(desired: &Desired, standing: &Standing<'_>) -> bool {
-    let stays = |heard: &Heard| given_up(desired, heard).is_none();
-    has_taken_up(standing) && all_healthy(standing) && standing.heard.is_some_and(stays)
+/// Whether the node is reachable, has applied its manifest, is fully healthy, and has no failed agent update.
+pub(crate) fn is_ready(desired: &Desired, node_state: &NodeState<'_>) -> bool {
+    let agent_ok = |heartbeat: &Heartbeat| failed_agent_update(desired, heartbeat).is_none();
+    has_applied_manifest(node_state) && all_healthy(node_state) && node_state.heartbeat.is_some_and(agent_ok)
 }
 
-/// Whether all that a node runs is healthy, whatever it shall run.
-pub(crate) fn all_healthy(standing: &Standing<'_>) -> bool {
-    let healthy =
-        |heard: &Heard| heard.status.components.values().all(|component| component.phase == Phase::Healthy);
-    standing.heard.is_some_and(healthy)
+/// Whether all running components of the node are healthy, even if they are outdated.
+pub(crate) fn all_healthy(node_state: &NodeState<'_>) -> bool {
+    let healthy = |heartbeat: &Heartbeat| {
+        heartbeat.status.components.values().all(|component| component.phase == Phase::Healthy)
+    };
+    node_state.heartbeat.is_some_and(healthy)
 }
 
-pub(crate) fn is_healthy(standing: &Standing<'_>, name: &ComponentName) -> bool {
-    let status = standing.heard.and_then(|heard| heard.status.components.get(name));
-    status.is_some_and(|status| status.phase == Phase::Healthy) && !standing.set_aside
+pub(crate) fn is_healthy(node_state: &NodeState<'_>, name: &ComponentName) -> bool {
+    let status = node_state.heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name));
+    status.is_some_and(|status| status.phase == Phase::Healthy) && !node_state.failed
 }
 
-pub(super) fn phase(heard: Option<&Heard>, name: &ComponentName) -> Option<Phase> {
-    heard.and_then(|heard| heard.status.components.get(name)).map(|component| component.phase)
+pub(super) fn phase(heartbeat: Option<&Heartbeat>, name: &ComponentName) -> Option<Phase> {
+    heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name)).map(|component| component.phase)
 }
 
-/// The change that the node went back from, if it was given nothing newer since and is not to try it once more.
-pub(crate) fn fell_back<'a>(
+/// The node's last rollback, unless a newer manifest was published since or a retry was requested.
+pub(crate) fn active_rollback<'a>(
     desired: &Desired,
     name: &NodeName,
-    standing: &Standing<'a>,
-) -> Option<&'a FellBack> {
-    last_fall(standing).filter(|_| !is_tried_again(desired, name, standing))
+    node_state: &NodeState<'a>,
+) -> Option<&'a RolledBack> {
+    last_rollback(node_state).filter(|_| !is_retry_pending(desired, name, node_state))
 }
 
-fn last_fall<'a>(standing: &Standing<'a>) -> Option<&'a FellBack> {
-    let fell_back = standing.heard?.status.fell_back.as_ref()?;
-    let published = standing.seen.and_then(|seen| seen.published.as_ref());
-    Some(fell_back).filter(|_| published.is_none_or(|published| published.generation <= fell_back.generation))
+fn last_rollback<'a>(node_state: &NodeState<'a>) -> Option<&'a RolledBack> {
+    let rollback = node_state.heartbeat?.status.rolled_back.as_ref()?;
+    let published = node_state.observed.and_then(|observed| observed.published.as_ref());
+    Some(rollback).filter(|_| published.is_none_or(|published| published.generation <= rollback.generation))
 }
 
-/// Whether somebody asked that the node try once more what it went back from, and it has not been given that yet.
-pub(crate) fn is_tried_again(desired: &Desired, name: &NodeName, standing: &Standing<'_>) -> bool {
-    last_fall(standing).is_some_and(|fall| desired.retry.get(name) == Some(&fall.generation))
+/// Whether the operator requested a retry of the rolled-back change, and it has not been published yet.
+pub(crate) fn is_retry_pending(desired: &Desired, name: &NodeName, node_state: &NodeState<'_>) -> bool {
+    last_rollback(node_state).is_some_and(|rollback| desired.retry.get(name) == Some(&rollback.generation))
 }
 
-/// The content of the newest manifest for the node, as far as it is known.
-pub(crate) fn held_content<'a>(standing: &Standing<'a>) -> Option<&'a Digest> {
-    let published =
-        standing.seen.and_then(|seen| seen.published.as_ref()).map(|published| &published.content);
-    published.or_else(|| standing.heard.and_then(|heard| heard.status.content.as_ref()))
+/// The content digest of the node's newest manifest, if known.
+pub(crate) fn latest_content<'a>(node_state: &NodeState<'a>) -> Option<&'a Digest> {
+    let published = node_state
+        .observed
+        .and_then(|observed| observed.published.as_ref())
+        .map(|published| &published.content);
+    published.or_else(|| node_state.heartbeat.and_then(|heartbeat| heartbeat.status.content.as_ref()))
 }
 
-/// How a node is, by the first of its components that is not healthy.
-pub(crate) fn how(renderer: &Renderer, heard: &Heard) -> String {
-    if let Some(fall) = &heard.status.fell_back {
-        return format!("it went back to what it ran before: {}", fall.why);
+/// Describes the node's health by its rollback or its first unhealthy component.
+pub(crate) fn describe_health(renderer: &Renderer, heartbeat: &Heartbeat) -> String {
+    if let Some(rollback) = &heartbeat.status.rolled_back {
+        return format!("it rolled back to its previous release: {}", rollback.reason);
     }
-    let ill = heard.status.components.iter().find(|(_, status)| status.phase != Phase::Healthy);
-    ill.map_or_else(
-        || format!("it is healthy at generation {}", heard.status.generation),
+    let unhealthy = heartbeat.status.components.iter().find(|(_, status)| status.phase != Phase::Healthy);
+    unhealthy.map_or_else(
+        || format!("it is healthy at generation {}", heartbeat.status.generation),
         |(name, status)| describe(renderer, name, status),
     )
 }
@@ -182,150 +183,172 @@ pub(crate) fn describe(renderer: &Renderer, name: &ComponentName, status: &Compo
     if status.crash_loop {
         return format!("{name} keeps crashing");
     }
-    let ill = |(check, result): &(&String, &CheckResult)| {
+    let unhealthy = |(check, result): &(&String, &CheckResult)| {
         // The unit check only says that the unit is down. The note says why, for example that a script failed.
         let is_explained = *check == UNIT_CHECK && status.note.is_some();
-        result.verdict != Verdict::Ok && renderer.is_of_health(name, check) && !is_explained
+        result.verdict != Verdict::Ok && renderer.is_health_check(name, check) && !is_explained
     };
-    let failing = status.checks.iter().find(ill);
+    let failing = status.checks.iter().find(unhealthy);
     match (failing, &status.note) {
         (Some((check, result)), _) => {
-            format!("{name} {}: check {check} is {}: {}", status.phase, result.verdict, result.seen)
+            format!("{name} {}: check {check} is {}: {}", status.phase, result.verdict, result.output)
         }
         (None, Some(note)) => format!("{name} {}: {note}", status.phase),
         (None, None) => format!("{name} {}", status.phase),
     }
 }
 
-/// Whether the node runs another agent than it shall.
-pub(crate) fn runs_other_agent(desired: &Desired, heard: &Heard) -> bool {
-    heard.status.agent.as_ref() != Some(&desired.agent.digest)
+/// Whether the node runs an agent other than the desired one.
+pub(crate) fn runs_other_agent(desired: &Desired, heartbeat: &Heartbeat) -> bool {
+    heartbeat.status.agent.as_ref() != Some(&desired.agent.digest)
 }
 
-/// What a node says of the agent that it shall run, if it has tried that and goes on with another.
-pub(crate) fn given_up<'a>(desired: &Desired, heard: &'a Heard) -> Option<&'a GivenUp> {
-    heard.status.given_up.as_ref().filter(|given_up| given_up.agent == desired.agent.digest)
+/// The node's report that its update to the desired agent failed, if any.
+pub(crate) fn failed_agent_update<'a>(
+    desired: &Desired,
+    heartbeat: &'a Heartbeat,
+) -> Option<&'a FailedAgentUpdate> {
+    heartbeat.status.failed_agent_update.as_ref().filter(|failed| failed.agent == desired.agent.digest)
 }
 
 /// The generation of the next manifest of a node.
-pub(crate) fn next_generation(standing: &Standing<'_>) -> u64 {
-    let published = standing.seen.and_then(|seen| seen.published.as_ref()).map(|p| p.generation);
-    let heard = standing.heard.map(|heard| heard.status.generation);
-    published.max(heard).unwrap_or_default() + u64::from(!planted!(GenerationKept))
+pub(crate) fn next_generation(node_state: &NodeState<'_>) -> u64 {
+    let published =
+        node_state.observed.and_then(|observed| observed.published.as_ref()).map(|p| p.generation);
+    let heartbeat = node_state.heartbeat.map(|heartbeat| heartbeat.status.generation);
+    published.max(heartbeat).unwrap_or_default() + 1
 }
 
-/// The step that gives a node a manifest.
+/// The id of the step that publishes a manifest to a node.
 pub(crate) fn publish_id(name: &NodeName, generation: u64) -> StepId {
     StepId::Publish { node: name.clone(), generation }
 }
 
-/// Whether a node gets its next manifest no more in this run.
-pub(crate) fn is_withheld(draft: &Draft<'_>, name: &NodeName, standing: &Standing<'_>) -> bool {
-    !draft.observed.failures.is_empty() && draft.has_given_up(&publish_id(name, next_generation(standing)))
+/// Whether this run has stopped retrying to publish the node's next manifest.
+pub(crate) fn has_publish_failed(draft: &Draft<'_>, name: &NodeName, node_state: &NodeState<'_>) -> bool {
+    !draft.observed.failures.is_empty()
+        && draft.has_failed_permanently(&publish_id(name, next_generation(node_state)))
 }
 
-/// Whether the component was opened on the node, or its agent holds it anyhow.
-pub(crate) fn is_open(standing: &Standing<'_>, name: &ComponentName) -> bool {
-    standing.seen.is_some_and(|seen| seen.opened.contains(name))
-        || standing.heard.is_some_and(|heard| heard.status.components.contains_key(name))
+/// Whether a published manifest enables the component on the node, or the agent already runs it.
+pub(crate) fn is_enabled(node_state: &NodeState<'_>, name: &ComponentName) -> bool {
+    node_state.observed.is_some_and(|observed| observed.enabled.contains(name))
+        || node_state.heartbeat.is_some_and(|heartbeat| heartbeat.status.components.contains_key(name))
 }
 
-/// What was open on a node that is not heard now; `None` if it never was.
-pub(crate) fn open_when_last_heard<'a>(
+/// The components that were enabled on a node that is now unreachable. Returns `None` if there were none.
+pub(crate) fn last_enabled_components<'a>(
     draft: &Draft<'a>,
-    standing: &Standing<'a>,
+    node_state: &NodeState<'a>,
 ) -> Option<Vec<&'a ComponentName>> {
-    let seen = standing.seen.filter(|seen| seen.published.is_some())?;
-    let machine = draft.observed.resources.get(&standing.node.machine).and_then(|seen| seen.machine.as_ref());
-    // What the machine before it said says nothing of this one.
-    let last =
-        seen.heard.as_ref().filter(|heard| machine.is_none_or(|machine| heard.at >= machine.created_at));
-    let said = |name: &ComponentName| last.is_some_and(|heard| heard.status.components.contains_key(name));
-    let carried = draft.desired.carried[&standing.node.role].iter();
-    let open: Vec<_> = carried.filter(|name| seen.opened.contains(*name) || said(name)).collect();
+    let observed = node_state.observed.filter(|observed| observed.published.is_some())?;
+    let machine =
+        draft.observed.resources.get(&node_state.node.machine).and_then(|observed| observed.machine.as_ref());
+    // Ignore a heartbeat from the node's previous machine.
+    let last = observed
+        .heartbeat
+        .as_ref()
+        .filter(|heartbeat| machine.is_none_or(|machine| heartbeat.at >= machine.created_at));
+    let was_reported =
+        |name: &ComponentName| last.is_some_and(|heartbeat| heartbeat.status.components.contains_key(name));
+    let components = draft.desired.role_components[&node_state.node.role].iter();
+    let open: Vec<_> =
+        components.filter(|name| observed.enabled.contains(*name) || was_reported(name)).collect();
     (!open.is_empty()).then_some(open)
 }
 
-/// Since when an open component that is not healthy is awaited.
-pub(crate) fn awaited_since(standing: &Standing<'_>, name: &ComponentName, now: Timestamp) -> Timestamp {
-    let since = standing.seen.and_then(|seen| seen.striving.get(name)).map(|(_, since)| *since);
-    since.or(standing.seen.and_then(|seen| seen.published_at)).unwrap_or(now)
+/// When the wait began for an enabled component to become healthy.
+pub(crate) fn waiting_since(node_state: &NodeState<'_>, name: &ComponentName, now: Timestamp) -> Timestamp {
+    let since =
+        node_state.observed.and_then(|observed| observed.furthest_phase.get(name)).map(|(_, since)| *since);
+    since.or(node_state.observed.and_then(|observed| observed.published_at)).unwrap_or(now)
 }
 
-/// How long it may take until what was begun on a node is healthy: what runs there may have to go elsewhere first.
-pub(crate) fn settle_seconds(desired: &Desired, heard: &Heard) -> u32 {
+/// How long the node may take to become healthy after a change, including the drain timeout if it is being
+/// drained.
+pub(crate) fn ready_timeout_seconds(desired: &Desired, heartbeat: &Heartbeat) -> u32 {
     let limits = &desired.limits;
-    let said = heard.status.availability.as_ref();
-    let drains = said.is_some_and(|said| said.want == Availability::Drained);
-    if drains { limits.settle_seconds.saturating_add(limits.drain_seconds) } else { limits.settle_seconds }
+    let availability = heartbeat.status.availability.as_ref();
+    let drains = availability.is_some_and(|availability| availability.desired == Availability::Drained);
+    if drains { limits.ready_seconds.saturating_add(limits.drain_seconds) } else { limits.ready_seconds }
 }
 
-/// Since when a check that must be ok and asked after `after` is not so, and what was seen; `None` if it is. Whoever listens since
-/// `listening` is told when it runs again: a node's clock that was wrong makes old what is not.
-pub(crate) fn lacking(
-    heard: &Heard,
+/// Returns `None` if the check passed after `after`. Otherwise returns since when it is unmet, and why. The
+/// wait for a stale result starts no earlier than `listening`, because a wrong node clock can make a recent
+/// result look old.
+pub(crate) fn unmet_check(
+    heartbeat: &Heartbeat,
     result: Option<&CheckResult>,
     after: Timestamp,
     listening: Timestamp,
 ) -> Option<(Timestamp, String)> {
-    let Some(result) = result else { return Some((after, "it has not been run yet".to_owned())) };
+    let Some(result) = result else { return Some((after, "the check has not run yet".to_owned())) };
     if result.verdict != Verdict::Ok {
-        let since = heard.by_our_clock(result.since).max(after);
-        return Some((since, format!("it is {}: {}", result.verdict, result.seen)));
+        let since = heartbeat.to_local_time(result.since).max(after);
+        return Some((since, format!("the check is {}: {}", result.verdict, result.output)));
     }
-    let stale = heard.by_our_clock(result.at) < after;
+    let stale = heartbeat.to_local_time(result.at) < after;
     stale.then(|| {
-        (after.max(listening), "it was ok before the last change, and has not been run since".to_owned())
+        (after.max(listening), "the check passed before the last change, but has not run since".to_owned())
     })
 }
 
-/// Whether the certificate that the node's agent was started with has ended, and it is to get another.
-pub(crate) fn is_after_end(desired: &Desired, node: &NodeName, heard: Option<&Heard>) -> bool {
-    let ended = desired.keys.nodes.get(node).is_some_and(|known| known.after_end);
-    ended && !heard.is_some_and(|heard| is_equipped(desired, node, &heard.status))
+/// Whether the node's agent still uses an expired certificate for which a replacement was issued.
+pub(crate) fn needs_expired_certificate_replaced(
+    desired: &Desired,
+    node: &NodeName,
+    heartbeat: Option<&Heartbeat>,
+) -> bool {
+    let ended = desired.keys.nodes.get(node).is_some_and(|known| known.replaces_expired);
+    ended && !heartbeat.is_some_and(|heartbeat| has_desired_credentials(desired, node, &heartbeat.status))
 }
 
-/// Whether the node's certificate has ended, and none was signed in its place yet.
-pub(crate) fn has_ended(draft: &Draft<'_>, node: &NodeName) -> bool {
+/// Whether the node's certificate has expired and no replacement has been issued yet.
+pub(crate) fn has_expired_certificate(draft: &Draft<'_>, node: &NodeName) -> bool {
     let known = draft.desired.keys.nodes.get(node);
-    known.is_some_and(|known| known.renewable && known.until <= draft.now)
+    known.is_some_and(|known| known.renewable && known.expires <= draft.now)
 }
 
-/// Whether the node's agent shows and trusts what it shall.
-pub(crate) fn is_equipped(desired: &Desired, node: &NodeName, status: &NodeStatus) -> bool {
-    let wanted = desired.keys.credentials(node);
-    wanted.is_none_or(|wanted| status.credentials.as_ref() == Some(&wanted.digest))
+/// Whether the node's agent has the desired certificates and trust roots.
+pub(crate) fn has_desired_credentials(desired: &Desired, node: &NodeName, status: &NodeStatus) -> bool {
+    let credentials = desired.keys.credentials(node);
+    credentials.is_none_or(|credentials| status.credentials.as_ref() == Some(&credentials.digest))
 }
 
-/// The blobs that some master which is heard holds.
-pub(crate) fn stored_blobs<'a>(standings: &Standings<'a>) -> BTreeSet<&'a Digest> {
-    let masters = |s: &&Standing<'a>| s.node.role == Role::Master;
-    standings.values().filter(masters).flat_map(blobs_of).collect()
+/// The blobs stored on any reachable master.
+pub(crate) fn stored_blobs<'a>(node_states: &NodeStates<'a>) -> BTreeSet<&'a Digest> {
+    let masters = |s: &&NodeState<'a>| s.node.role == Role::Master;
+    node_states.values().filter(masters).flat_map(blobs_of).collect()
 }
 
-/// What a node says that it has, and what was put there since.
-pub(crate) fn blobs_of<'a>(standing: &Standing<'a>) -> impl Iterator<Item = &'a Digest> + use<'a> {
-    let filled = standing.heard.and(standing.seen).into_iter().flat_map(|seen| &seen.filled);
-    standing.heard.into_iter().flat_map(|heard| &heard.status.blobs).chain(filled)
+/// The blobs that the node reports, plus those uploaded since its report.
+pub(crate) fn blobs_of<'a>(node_state: &NodeState<'a>) -> impl Iterator<Item = &'a Digest> + use<'a> {
+    let uploaded =
+        node_state.heartbeat.and(node_state.observed).into_iter().flat_map(|observed| &observed.uploaded);
+    node_state.heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.blobs).chain(uploaded)
 }
 
-/// The machine of a node that is not declared any more, where a declared one is to have that: it is lent.
+/// The undeclared machine resource that still occupies the existing host that `path` is declared on.
 pub(crate) fn occupant<'a>(
     desired: &Desired,
     observed: &'a Observed,
     path: &ResourcePath,
 ) -> Option<&'a ResourcePath> {
     let Some(ResourceSpec::Machine(spec)) = desired.resources.get(path) else { return None };
-    let lent = spec.existing.as_ref().filter(|_| !observed.resources.contains_key(path))?;
-    let mut on_it = observed.resources.values().filter(|seen| seen.id == lent.address).map(|seen| &seen.path);
+    let host = spec.existing.as_ref().filter(|_| !observed.resources.contains_key(path))?;
+    let mut on_it = observed
+        .resources
+        .values()
+        .filter(|resource| resource.id == host.address)
+        .map(|resource| &resource.path);
     on_it.find(|other| !desired.resources.contains_key(*other))
 }
 
-/// What a node was for that is not declared any more, by what it holds.
-pub(crate) fn role_of(desired: &Desired, heard: &Heard) -> Role {
+/// Infers the role of an undeclared node from the components that it runs.
+pub(crate) fn infer_role(desired: &Desired, heartbeat: &Heartbeat) -> Role {
     let renderer = &desired.renderer;
     let only = |role: Role| {
-        let known = renderer.names().filter(|name| heard.status.components.contains_key(*name));
+        let known = renderer.names().filter(|name| heartbeat.status.components.contains_key(*name));
         known.into_iter().any(|name| renderer.roles(name).iter().eq([&role]))
     };
     [Role::Master, Role::PublicAgent].into_iter().find(|role| only(*role)).unwrap_or(Role::Agent)

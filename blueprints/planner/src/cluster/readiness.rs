@@ -3,170 +3,178 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
-use castrum_model::planted;
 use castrum_model::status::Phase;
 
 use super::members;
-use super::nodes::{self, Held, Standings};
-use super::restores::Ready;
+use super::nodes::{self, NodeStates, ReachableNode};
+use super::restores::RestoreProgress;
 use crate::draft::Draft;
 use crate::plan::WaitReason;
 
-/// Whether everything that is not in the depot may still come there in this run.
+/// Whether missing blobs can still be uploaded to the artifact store in this run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Depot {
-    Hopeful,
-    Stuck,
+pub(crate) enum UploadOutlook {
+    CanProgress,
+    Stalled,
 }
 
-/// What holds for each component across the cluster, counted once a plan.
-pub(crate) struct Survey<'a> {
-    components: BTreeMap<&'a ComponentName, Tally>,
+/// Cluster-wide health counts for each component, computed once per plan.
+pub(crate) struct ClusterReadiness<'a> {
+    components: BTreeMap<&'a ComponentName, InstanceCounts>,
     pub(crate) blobs: BTreeSet<&'a Digest>,
-    pub(crate) depot_is_stuck: bool,
+    pub(crate) uploads_stalled: bool,
     pub(crate) addresses_missing: usize,
-    pub(crate) restores: Ready,
+    pub(crate) restores: RestoreProgress,
 }
 
 #[derive(Default)]
-struct Tally {
-    /// Masters that carry it, those of them that are set aside, and those on which it is healthy.
+struct InstanceCounts {
+    /// The number of masters that run the component: total, failed and healthy.
     masters: (usize, usize, usize),
-    /// The same for the nodes that are not masters.
+    /// The same counts for nodes that are not masters.
     others: (usize, usize, usize),
-    /// Since when the last of them changed its phase.
+    /// When an instance last changed its phase.
     since: Timestamp,
-    founded: bool,
+    bootstrapped: bool,
 }
 
-impl<'a> Survey<'a> {
-    pub(crate) fn of(draft: &Draft<'a>, standings: &Standings<'a>, depot: Depot) -> Self {
+impl<'a> ClusterReadiness<'a> {
+    pub(crate) fn new(draft: &Draft<'a>, node_states: &NodeStates<'a>, uploads: UploadOutlook) -> Self {
         let desired = draft.desired;
-        let mut components: BTreeMap<&ComponentName, Tally> =
-            desired.renderer.names().map(|name| (name, Tally::default())).collect();
-        for (node, standing) in standings {
-            for name in &desired.carried[&standing.node.role] {
-                // A master that is no member yet makes no majority larger.
-                if standing.node.role == Role::Master
-                    && members::charter(desired, name)
-                        .is_some_and(|charter| !charter.seats.contains_key(*node))
+        let mut components: BTreeMap<&ComponentName, InstanceCounts> =
+            desired.renderer.names().map(|name| (name, InstanceCounts::default())).collect();
+        for (node, node_state) in node_states {
+            for name in &desired.role_components[&node_state.node.role] {
+                // A master that is not a member yet does not count towards the quorum size.
+                if node_state.node.role == Role::Master
+                    && members::member_list(desired, name)
+                        .is_some_and(|member_list| !member_list.members.contains_key(*node))
                 {
                     continue;
                 }
-                let tally = components.get_mut(name).expect("a carried component is one of the stack");
-                let healthy = nodes::phase(standing.heard, name) == Some(Phase::Healthy);
-                let count =
-                    if standing.node.role == Role::Master { &mut tally.masters } else { &mut tally.others };
+                let counts = components.get_mut(name).expect("every component of a role is in the stack");
+                let healthy = nodes::phase(node_state.heartbeat, name) == Some(Phase::Healthy);
+                let count = if node_state.node.role == Role::Master {
+                    &mut counts.masters
+                } else {
+                    &mut counts.others
+                };
                 count.0 += 1;
-                count.1 += usize::from(standing.set_aside);
-                count.2 += usize::from(healthy && !standing.set_aside);
-                if let Some((_, since)) = standing.seen.and_then(|seen| seen.since.get(name)) {
-                    tally.since = tally.since.max(*since);
+                count.1 += usize::from(node_state.failed);
+                count.2 += usize::from(healthy && !node_state.failed);
+                if let Some((_, since)) =
+                    node_state.observed.and_then(|observation| observation.since.get(name))
+                {
+                    counts.since = counts.since.max(*since);
                 }
-                tally.founded |= healthy && desired.state.bootstrap_nodes().get(name) == Some(*node);
+                counts.bootstrapped |= healthy && desired.state.bootstrap_nodes().get(name) == Some(*node);
             }
         }
-        for (name, tally) in &mut components {
-            tally.founded |= is_founded_by_a_former(draft, standings, name);
+        for (name, counts) in &mut components {
+            counts.bootstrapped |= is_bootstrapped_by_undeclared_node(draft, node_states, name);
         }
-        let addresses_missing = standings.values().filter(|s| s.address.is_none() && !s.set_aside).count();
-        let (blobs, depot_is_stuck) = (nodes::stored_blobs(standings), depot == Depot::Stuck);
-        let restores = Ready::of(desired, standings, &blobs);
-        Self { components, blobs, depot_is_stuck, addresses_missing, restores }
+        let addresses_missing = node_states.values().filter(|s| s.address.is_none() && !s.failed).count();
+        let (blobs, uploads_stalled) = (nodes::stored_blobs(node_states), uploads == UploadOutlook::Stalled);
+        let restores = RestoreProgress::new(desired, node_states, &blobs);
+        Self { components, blobs, uploads_stalled, addresses_missing, restores }
     }
 
-    /// Whether other nodes look for `name` on the masters, and the counts there: carriers, those set aside, those on which it is healthy.
-    pub(crate) fn place_of(&self, name: &ComponentName) -> (bool, (usize, usize, usize)) {
-        let tally = &self.components[name];
-        if tally.masters.0 > 0 { (true, tally.masters) } else { (false, tally.others) }
+    /// Whether `name` runs on the masters, and its instance counts: total, failed and healthy.
+    pub(crate) fn instance_counts(&self, name: &ComponentName) -> (bool, (usize, usize, usize)) {
+        let counts = &self.components[name];
+        if counts.masters.0 > 0 { (true, counts.masters) } else { (false, counts.others) }
     }
 
-    /// How many healthy nodes are enough for whoever requires a component from elsewhere.
-    pub(crate) fn needed(carriers: usize, aside: usize, quorum: bool) -> usize {
-        let half = carriers / 2 + usize::from(!planted!(HalfIsEnough));
-        if quorum { half } else { (carriers - aside).max(usize::from(carriers > 0)) }
+    /// How many healthy instances a dependent component on another node needs.
+    pub(crate) fn needed(total: usize, failed: usize, quorum: bool) -> usize {
+        let half = total / 2 + 1;
+        if quorum { half } else { (total - failed).max(usize::from(total > 0)) }
     }
 
-    /// Whether somebody is a member of `name` whom others can join.
-    pub(crate) fn is_founded(&self, name: &ComponentName) -> bool {
-        self.components[name].founded || self.components[name].masters.2 > 0
+    /// Whether `name` has a member that other nodes can join.
+    pub(crate) fn is_bootstrapped(&self, name: &ComponentName) -> bool {
+        self.components[name].bootstrapped || self.components[name].masters.2 > 0
     }
 
-    /// Since when the last of them changed its phase.
+    /// When an instance of `name` last changed its phase.
     pub(crate) fn since(&self, name: &ComponentName) -> Timestamp {
         self.components[name].since
     }
 
-    /// What is still missing of `name` for whoever requires it from elsewhere; `None` if nothing is.
-    pub(crate) fn lacking(&self, name: &ComponentName, quorum: bool) -> Option<WaitReason> {
-        let (on_masters, (carriers, aside, healthy)) = self.place_of(name);
-        let needed = Self::needed(carriers, aside, quorum);
+    /// Why dependents on other nodes must still wait for `name`. Returns `None` if enough instances are
+    /// healthy.
+    pub(crate) fn remote_wait_reason(&self, name: &ComponentName, quorum: bool) -> Option<WaitReason> {
+        let (on_masters, (total, failed, healthy)) = self.instance_counts(name);
+        let needed = Self::needed(total, failed, quorum);
         (healthy < needed).then(|| WaitReason::RemoteDependency {
             component: name.clone(),
             on_masters,
             healthy,
-            total: carriers,
+            total,
             needed,
         })
     }
 }
 
-/// Whether the founder is declared no more, and a member still that lets others join.
-fn is_founded_by_a_former(draft: &Draft<'_>, standings: &Standings<'_>, name: &ComponentName) -> bool {
+/// Whether the bootstrap node is no longer declared, but is still a healthy member that others can join.
+fn is_bootstrapped_by_undeclared_node(
+    draft: &Draft<'_>,
+    node_states: &NodeStates<'_>,
+    name: &ComponentName,
+) -> bool {
     let former =
-        draft.desired.state.bootstrap_nodes().get(name).filter(|node| !standings.contains_key(*node));
-    let seated = former.filter(|node| members::seat_of(draft.desired, node).is_some());
-    let heard = seated.and_then(|node| draft.observed.nodes.get(node)?.heard.as_ref());
-    let patience = u64::from(draft.desired.limits.silence_seconds) * 1000;
-    let recent = heard.filter(|heard| draft.now.since(heard.at) < patience);
+        draft.desired.state.bootstrap_nodes().get(name).filter(|node| !node_states.contains_key(*node));
+    let member = former.filter(|node| members::find_member(draft.desired, node).is_some());
+    let heartbeat = member.and_then(|node| draft.observed.nodes.get(node)?.heartbeat.as_ref());
+    let timeout_ms = u64::from(draft.desired.limits.heartbeat_seconds) * 1000;
+    let recent = heartbeat.filter(|heartbeat| draft.now.since(heartbeat.at) < timeout_ms);
     nodes::phase(recent, name) == Some(Phase::Healthy)
 }
 
-/// What keeps `name` from being started on a node, if anything does.
-pub(crate) fn waits(
+/// Why `name` cannot start on the node yet, if it cannot.
+pub(crate) fn start_wait_reason(
     draft: &Draft<'_>,
-    survey: &Survey<'_>,
-    held: &Held<'_>,
+    readiness: &ClusterReadiness<'_>,
+    live: &ReachableNode<'_>,
     name: &ComponentName,
 ) -> Option<WaitReason> {
-    let others = waits_for_others(draft, survey, held, name);
-    others.or_else(|| members::awaited(draft.desired, held, name))
+    let others = dependency_wait_reason(draft, readiness, live, name);
+    others.or_else(|| members::membership_wait_reason(draft.desired, live, name))
 }
 
-/// The same, but for whether the node is a member of what has members.
-pub(crate) fn waits_for_others(
+/// Why `name` cannot start on the node yet, ignoring whether the node is a member.
+pub(crate) fn dependency_wait_reason(
     draft: &Draft<'_>,
-    survey: &Survey<'_>,
-    held: &Held<'_>,
+    readiness: &ClusterReadiness<'_>,
+    live: &ReachableNode<'_>,
     name: &ComponentName,
 ) -> Option<WaitReason> {
     let renderer = &draft.desired.renderer;
-    if let Some(waits_for) = survey.restores.awaited(draft.desired, held.name, name) {
+    if let Some(waits_for) = readiness.restores.wait_reason(draft.desired, live.name, name) {
         return Some(waits_for);
     }
     if let Some(bundle) = renderer.bundle(name)
-        && !survey.blobs.contains(&bundle.digest)
-        && !planted!(BundleNotAwaited)
+        && !readiness.blobs.contains(&bundle.digest)
     {
         return Some(WaitReason::Bundle { component: name.clone() });
     }
-    if renderer.needs_nodes(name) && survey.addresses_missing > 0 {
-        return Some(WaitReason::NodeAddresses { missing: survey.addresses_missing });
+    if renderer.needs_nodes(name) && readiness.addresses_missing > 0 {
+        return Some(WaitReason::NodeAddresses { missing: readiness.addresses_missing });
     }
     for required in renderer.requires(name) {
-        let here = renderer.roles(required).contains(&held.standing.node.role);
-        if here && nodes::phase(Some(held.heard), required) != Some(Phase::Healthy) && !planted!(WavesIgnored)
-        {
+        let here = renderer.roles(required).contains(&live.node_state.node.role);
+        if here && nodes::phase(Some(live.heartbeat), required) != Some(Phase::Healthy) {
             return Some(WaitReason::LocalDependency {
                 component: required.clone(),
-                node: held.name.clone(),
+                node: live.name.clone(),
             });
         }
-        // Beside its own node, a component waits for what is clustered, and for what only other nodes carry.
+        // A component also waits for remote instances of a dependency that is clustered or does not run on
+        // this node.
         if (!here || renderer.is_quorum(required))
-            && let Some(lacking) = survey.lacking(required, renderer.is_quorum(required))
+            && let Some(reason) = readiness.remote_wait_reason(required, renderer.is_quorum(required))
         {
-            return Some(lacking);
+            return Some(reason);
         }
     }
     None

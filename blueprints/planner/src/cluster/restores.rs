@@ -6,66 +6,70 @@ use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::status::{ComponentStatus, Phase};
 
 use super::members;
-use super::nodes::{Standing, Standings};
+use super::nodes::{NodeState, NodeStates};
 use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::lock::PendingRestore;
-use crate::observed::Heard;
+use crate::observed::Heartbeat;
 use crate::plan::WaitReason;
 
-/// How far restores are.
+/// The progress of the pending restores.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Ready {
-    /// Those that can be laid down, since their snapshot is there to be fetched.
-    there: BTreeMap<ComponentName, PendingRestore>,
-    /// What is founded from a backup, until there is a master through which others can join it.
+pub(crate) struct RestoreProgress {
+    /// The restores whose snapshot is in the artifact store.
+    available: BTreeMap<ComponentName, PendingRestore>,
+    /// The components that are being bootstrapped from a backup and have no master that others can join yet.
     closed: BTreeSet<ComponentName>,
 }
 
-impl Ready {
-    pub(crate) fn of(desired: &Desired, standings: &Standings<'_>, blobs: &BTreeSet<&Digest>) -> Self {
-        let mut ready = Self::default();
+impl RestoreProgress {
+    pub(crate) fn new(desired: &Desired, node_states: &NodeStates<'_>, blobs: &BTreeSet<&Digest>) -> Self {
+        let mut progress = Self::default();
         for (name, restore) in desired.state.restores() {
             if blobs.contains(&restore.snapshot.digest) {
-                ready.there.insert(name.clone(), restore.clone());
+                progress.available.insert(name.clone(), restore.clone());
             }
-            let lets_in = |standing: &Standing<'_>| {
-                let there = standing.node.role == Role::Master && standing.address.is_some();
-                there && has_part(desired, standing.heard, name) && is_healthy(standing, name)
+            let can_be_joined = |node_state: &NodeState<'_>| {
+                let is_addressable_master =
+                    node_state.node.role == Role::Master && node_state.address.is_some();
+                is_addressable_master
+                    && has_joined_restored(desired, node_state.heartbeat, name)
+                    && is_healthy(node_state, name)
             };
-            if desired.renderer.has_membership(name) && !standings.values().any(lets_in) {
-                ready.closed.insert(name.clone());
+            if desired.renderer.has_membership(name) && !node_states.values().any(can_be_joined) {
+                progress.closed.insert(name.clone());
             }
         }
-        ready
+        progress
     }
 
-    /// The restore of a component, if it can be laid down.
+    /// The component's pending restore, if its snapshot is available.
     pub(crate) fn get(&self, name: &ComponentName) -> Option<&PendingRestore> {
-        self.there.get(name)
+        self.available.get(name)
     }
 
-    /// Whether nobody may take part in a component, since it is not restored yet.
+    /// Whether nodes must not join the component because it is not restored yet.
     pub(crate) fn is_closed(&self, name: &ComponentName) -> bool {
         self.closed.contains(name)
     }
 
-    /// The same for one node: its founder may as soon as there is something to restore it from.
-    pub(crate) fn is_closed_to(&self, name: &ComponentName, founder: bool) -> bool {
-        self.is_closed(name) && !(founder && self.there.contains_key(name))
+    /// Whether one node must not start the component yet. The bootstrap node may start it once the snapshot
+    /// is available.
+    pub(crate) fn is_closed_to(&self, name: &ComponentName, is_bootstrap_node: bool) -> bool {
+        self.is_closed(name) && !(is_bootstrap_node && self.available.contains_key(name))
     }
 
-    /// What keeps a component from being begun on a node on account of a restore, if anything does.
-    pub(crate) fn awaited(
+    /// The restore that keeps the component from starting on `node`, if any.
+    pub(crate) fn wait_reason(
         &self,
         desired: &Desired,
         node: &NodeName,
         name: &ComponentName,
     ) -> Option<WaitReason> {
-        let founder = desired.state.bootstrap_nodes().get(name);
-        // Whoever may found it can be chosen when there is something to restore it from.
-        let founds = founder.is_none_or(|founder| founder == node);
-        let closed = self.is_closed_to(name, founds);
+        let bootstrap_node = desired.state.bootstrap_nodes().get(name);
+        // Once the snapshot is available, any node may be chosen as the bootstrap node.
+        let may_bootstrap = bootstrap_node.is_none_or(|bootstrap_node| bootstrap_node == node);
+        let closed = self.is_closed_to(name, may_bootstrap);
         let below = || desired.renderer.requires(name).iter().find(|required| self.is_closed(required));
         let closed = closed.then_some(name).or_else(below)?;
         Some(WaitReason::RestoredData { component: name.clone(), restored: closed.clone() })
@@ -74,11 +78,11 @@ impl Ready {
 
 /// Whether a node has restored every pending backup of the components that `name` requires.
 ///
-/// The founder of `name` is only chosen after that. From then until it has restored `name`, the other masters get no manifest,
-/// so a quorum store that still needed them would never start.
+/// The bootstrap node of `name` is only chosen after that. From then until it has restored `name`, the other
+/// masters get no manifest, so a quorum store that still needed them would never start.
 pub(crate) fn requirements_restored(
     desired: &Desired,
-    standing: &Standing<'_>,
+    node_state: &NodeState<'_>,
     name: &ComponentName,
 ) -> bool {
     desired.renderer.requires(name).iter().filter(|required| !desired.renderer.has_membership(required)).all(
@@ -87,43 +91,57 @@ pub(crate) fn requirements_restored(
                 .state
                 .restores()
                 .get(required)
-                .is_none_or(|restore| has_laid_down(standing, required, restore))
+                .is_none_or(|restore| has_restored(node_state, required, restore))
         },
     )
 }
 
-pub(crate) fn held<'a>(heard: Option<&'a Heard>, name: &ComponentName) -> Option<&'a ComponentStatus> {
-    heard.and_then(|heard| heard.status.components.get(name))
+pub(crate) fn component_status<'a>(
+    heartbeat: Option<&'a Heartbeat>,
+    name: &ComponentName,
+) -> Option<&'a ComponentStatus> {
+    heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name))
 }
 
-pub(crate) fn has_laid_down(standing: &Standing<'_>, name: &ComponentName, restore: &PendingRestore) -> bool {
-    held(standing.heard, name).is_some_and(|held| held.restored.as_ref() == Some(&restore.id))
+pub(crate) fn has_restored(
+    node_state: &NodeState<'_>,
+    name: &ComponentName,
+    restore: &PendingRestore,
+) -> bool {
+    component_status(node_state.heartbeat, name)
+        .is_some_and(|status| status.restored.as_ref() == Some(&restore.id))
 }
 
-/// Whether a node has said that it has its part in what is founded from a backup. An earlier agent tells no founding.
-pub(crate) fn has_part(desired: &Desired, heard: Option<&Heard>, name: &ComponentName) -> bool {
+/// Whether the node reports that it has joined the component that was bootstrapped from a backup. Older
+/// agents report no epoch.
+pub(crate) fn has_joined_restored(
+    desired: &Desired,
+    heartbeat: Option<&Heartbeat>,
+    name: &ComponentName,
+) -> bool {
     let restore = desired.state.restores().get(name).map(|restore| &restore.id);
-    held(heard, name).is_some_and(|held| {
-        held.founding == desired.renderer.founding(name)
-            || (restore.is_some() && held.restored.as_ref() == restore)
+    component_status(heartbeat, name).is_some_and(|status| {
+        status.epoch == desired.renderer.epoch(name)
+            || (restore.is_some() && status.restored.as_ref() == restore)
     })
 }
 
-pub(crate) fn is_healthy(standing: &Standing<'_>, name: &ComponentName) -> bool {
-    held(standing.heard, name).is_some_and(|held| held.phase == Phase::Healthy)
+pub(crate) fn is_healthy(node_state: &NodeState<'_>, name: &ComponentName) -> bool {
+    component_status(node_state.heartbeat, name).is_some_and(|status| status.phase == Phase::Healthy)
 }
 
-/// Whether nobody waits for a node to take part in a component: it holds up nobody any more, or its machine is another one now.
-pub(crate) fn is_away(draft: &Draft<'_>, standing: &Standing<'_>, name: &ComponentName) -> bool {
-    let seat = members::charter(draft.desired, name)
-        .and_then(|charter| charter.seats.get(standing.node.machine.name.as_str()));
-    let another = seat.zip(standing.address).is_some_and(|(seat, address)| seat.address != address);
-    standing.set_aside || another || is_gone(draft, standing)
+/// Whether the restore does not wait for this node, because it failed or its machine was deleted or replaced.
+pub(crate) fn is_excluded(draft: &Draft<'_>, node_state: &NodeState<'_>, name: &ComponentName) -> bool {
+    let member = members::member_list(draft.desired, name)
+        .and_then(|member_list| member_list.members.get(node_state.node.machine.name.as_str()));
+    let another = member.zip(node_state.address).is_some_and(|(member, address)| member.address != address);
+    node_state.failed || another || is_gone(draft, node_state)
 }
 
 /// Whether a node has no machine.
-pub(crate) fn is_gone(draft: &Draft<'_>, standing: &Standing<'_>) -> bool {
+pub(crate) fn is_gone(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
     let observed = draft.observed;
-    let seen = observed.resources.contains_key(&standing.node.machine) || !observed.blind.is_empty();
-    standing.heard.is_none() && !seen
+    let may_exist =
+        observed.resources.contains_key(&node_state.node.machine) || !observed.unobserved.is_empty();
+    node_state.heartbeat.is_none() && !may_exist
 }

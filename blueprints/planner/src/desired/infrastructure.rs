@@ -15,20 +15,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Blueprint, Group, Site};
-use castrum_config::stack::{Reach, ServicePort, Stack};
+use castrum_config::stack::{PortScope, ServicePort, Stack};
 use castrum_model::names::{GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
 use castrum_model::resource::{
-    Abilities, Attachments, ExistingMachine, Exit, FirewallRule, FirewallSpec, ImageSpec, KeySpec,
-    LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, VolumeSpec, Zone,
+    Attachments, Capabilities, Egress, ExistingMachine, FirewallRule, FirewallSpec, ImageSpec, KeySpec,
+    LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource, VolumeSpec,
 };
 
 use super::{IMAGE, RELEASE, ResolveError, open_ports};
 
-/// The names of what there is once in a site.
+/// The names of the resources that exist once per site.
 const NETWORK: &str = "nodes";
-/// The firewall that every machine carries.
-const EVERYBODY: &str = "nodes";
+/// The firewall that is attached to every machine.
+const COMMON_FIREWALL: &str = "nodes";
 const GATEWAY: &str = "gateway";
 const KEY: &str = "access";
 const MASTERS: &str = "masters";
@@ -36,14 +36,14 @@ const PUBLIC: &str = "public";
 const SSH: Port = Port { number: 22, protocol: Protocol::Tcp };
 const AGENT: Port = Port { number: AGENT_PORT, protocol: Protocol::Tcp };
 
-/// One site, with what it is to hold.
+/// Builds the desired resources of one site.
 pub(super) struct Infrastructure<'a> {
     blueprint: &'a Blueprint,
     stack: &'a Stack,
     site: &'a SiteName,
     declared: &'a Site,
-    abilities: &'a Abilities,
-    /// The zones of the site, where it has subnets.
+    capabilities: &'a Capabilities,
+    /// The site's zones. Empty if the provider has no subnets.
     zones: Vec<String>,
 }
 
@@ -53,10 +53,10 @@ impl<'a> Infrastructure<'a> {
         stack: &'a Stack,
         site: &'a SiteName,
         declared: &'a Site,
-        abilities: &'a Abilities,
+        capabilities: &'a Capabilities,
     ) -> Result<Self, ResolveError> {
-        let mut infrastructure = Self { blueprint, stack, site, declared, abilities, zones: Vec::new() };
-        if infrastructure.makes(ResourceKind::Subnet) {
+        let mut infrastructure = Self { blueprint, stack, site, declared, capabilities, zones: Vec::new() };
+        if infrastructure.supports(ResourceKind::Subnet) {
             infrastructure.zones = blueprint.zones(site);
             if infrastructure.zones.is_empty() {
                 return Err(ResolveError::NoZones { site: site.clone() });
@@ -65,8 +65,8 @@ impl<'a> Infrastructure<'a> {
         Ok(infrastructure)
     }
 
-    fn makes(&self, kind: ResourceKind) -> bool {
-        self.abilities.kinds.contains(&kind)
+    fn supports(&self, kind: ResourceKind) -> bool {
+        self.capabilities.kinds.contains(&kind)
     }
 
     fn groups(&self) -> impl Iterator<Item = (&'a GroupName, &'a Group)> {
@@ -74,7 +74,7 @@ impl<'a> Infrastructure<'a> {
         self.blueprint.groups.iter().filter(move |(_, group)| group.site == *site)
     }
 
-    fn has(&self, role: Role) -> bool {
+    fn has_role(&self, role: Role) -> bool {
         self.count(role) > 0
     }
 
@@ -82,7 +82,7 @@ impl<'a> Infrastructure<'a> {
         self.groups().filter(|(_, group)| group.role == role).map(|(_, group)| group.count).sum()
     }
 
-    /// Everything but machines and their volumes and addresses.
+    /// All resources except machines and their volumes and addresses.
     pub(super) fn resources(&self) -> BTreeMap<ResourcePath, ResourceSpec> {
         let mut specs = vec![
             (IMAGE.to_owned(), ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned() })),
@@ -100,8 +100,8 @@ impl<'a> Infrastructure<'a> {
         if self.count(Role::Master) > 1 {
             specs.push((MASTERS.to_owned(), ResourceSpec::Placement));
         }
-        let made = specs.into_iter().filter(|(_, spec)| self.makes(spec.kind()));
-        made.map(|(name, spec)| (self.path(spec.kind(), name), spec)).collect()
+        let supported = specs.into_iter().filter(|(_, spec)| self.supports(spec.kind()));
+        supported.map(|(name, spec)| (self.path(spec.kind(), name), spec)).collect()
     }
 
     fn path(&self, kind: ResourceKind, name: String) -> ResourcePath {
@@ -116,9 +116,9 @@ impl<'a> Infrastructure<'a> {
 
     /// The public address of the gateway in each zone that has one.
     fn gateways(&self) -> BTreeMap<&str, String> {
-        let each = self.declared.settings.get("gateways").and_then(|v| v.as_str()) == Some("per-zone");
-        let zones = self.zones.iter().take(if each { self.zones.len() } else { 1 });
-        let zones = zones.filter(|_| self.has(Role::Agent) && self.makes(ResourceKind::Address));
+        let per_zone = self.declared.settings.get("gateways").and_then(|v| v.as_str()) == Some("per-zone");
+        let zones = self.zones.iter().take(if per_zone { self.zones.len() } else { 1 });
+        let zones = zones.filter(|_| self.has_role(Role::Agent) && self.supports(ResourceKind::Address));
         zones.map(|zone| (zone.as_str(), format!("{GATEWAY}-{zone}"))).collect()
     }
 
@@ -127,32 +127,32 @@ impl<'a> Infrastructure<'a> {
         let subnet = |zone: &str, exit, gateway| SubnetSpec {
             network: NETWORK.to_owned(),
             zone: zone.to_owned(),
-            exit,
+            egress: exit,
             gateway,
         };
         let mut subnets = Vec::new();
         for zone in &self.zones {
             let own = gateways.get(zone.as_str());
-            subnets.push((public(zone), subnet(zone, Exit::Direct, own.cloned())));
+            subnets.push((public(zone), subnet(zone, Egress::Direct, own.cloned())));
             let through = if own.is_some() { Some(zone.as_str()) } else { gateways.keys().next().copied() };
             if let Some(through) = through {
-                subnets.push((private(zone), subnet(zone, Exit::Through(public(through)), None)));
+                subnets.push((private(zone), subnet(zone, Egress::Nat(public(through)), None)));
             }
         }
         subnets
     }
 
     fn firewalls(&self) -> Vec<(String, ResourceSpec)> {
-        let mut firewalls = vec![firewall(EVERYBODY, everybody())];
-        for role in Role::ALL.into_iter().filter(|role| self.has(*role)) {
-            firewalls.push(firewall(carried(role), self.rules_of(role)));
+        let mut firewalls = vec![firewall(COMMON_FIREWALL, common_rules())];
+        for role in Role::ALL.into_iter().filter(|role| self.has_role(*role)) {
+            firewalls.push(firewall(role_firewall(role), self.role_rules(role)));
         }
         for (name, group) in self.groups().filter(|(_, group)| !group.open_ports.is_empty()) {
-            let rules = group.open_ports.iter().map(|port| rule(*port, Zone::World));
-            firewalls.push(firewall(&opened(name), rules.collect()));
+            let rules = group.open_ports.iter().map(|port| rule(*port, TrafficSource::Anywhere));
+            firewalls.push(firewall(&group_firewall(name), rules.collect()));
         }
         for (name, role, zone) in BALANCERS {
-            let rules = self.balanced(role).into_iter().map(|port| rule(port, zone.clone()));
+            let rules = self.balanced_ports(role).into_iter().map(|port| rule(port, zone.clone()));
             let rules: BTreeSet<_> = rules.collect();
             if !rules.is_empty() {
                 firewalls.push(firewall(&balancer(name), rules));
@@ -161,43 +161,44 @@ impl<'a> Infrastructure<'a> {
         firewalls
     }
 
-    /// Who may reach the ports of a role's nodes: what a component offers to the outside is offered to those who run the
-    /// cluster, and on public agents to everybody; both also through the load balancer.
-    fn rules_of(&self, role: Role) -> BTreeSet<FirewallRule> {
+    /// The firewall rules for a role's nodes. Ports that a component exposes externally are open to
+    /// administrators, or to the internet on public agents. The load balancer may reach them too.
+    fn role_rules(&self, role: Role) -> BTreeSet<FirewallRule> {
         let mut rules = BTreeSet::new();
         for ServicePort { number, protocol, from, .. } in self.stack.ports(role) {
             let port = Port { number: *number, protocol: *protocol };
-            match (from, role) {
-                (Reach::Node, _) => {}
-                (Reach::Masters, Role::Master) => drop(rules.insert(rule(port, Zone::Own))),
-                (Reach::Masters, _) if !self.has(Role::Master) => {}
-                (Reach::Masters, _) => drop(rules.insert(rule(port, Zone::Firewall(MASTERS.to_owned())))),
-                (Reach::Cluster, _) => drop(rules.insert(rule(port, Zone::Firewall(EVERYBODY.to_owned())))),
-                (Reach::Outside, Role::PublicAgent) => drop(rules.insert(rule(port, Zone::World))),
-                (Reach::Outside, Role::Master | Role::Agent) => drop(rules.insert(rule(port, Zone::Admin))),
-            }
+            let source = match (from, role) {
+                (PortScope::Node, _) => continue,
+                (PortScope::Masters, Role::Master) => TrafficSource::SameFirewall,
+                (PortScope::Masters, _) if !self.has_role(Role::Master) => continue,
+                (PortScope::Masters, _) => TrafficSource::Firewall(MASTERS.to_owned()),
+                (PortScope::Cluster, _) => TrafficSource::Firewall(COMMON_FIREWALL.to_owned()),
+                (PortScope::Outside, Role::PublicAgent) => TrafficSource::Anywhere,
+                (PortScope::Outside, Role::Master | Role::Agent) => TrafficSource::Admin,
+            };
+            rules.insert(rule(port, source));
         }
         if role == Role::Master {
-            rules.insert(rule(AGENT, Zone::Admin));
+            rules.insert(rule(AGENT, TrafficSource::Admin));
         }
-        // They have no address outside: whoever logs in to them does so through a master.
-        if role == Role::Agent && self.has(Role::Master) {
-            rules.insert(rule(SSH, Zone::Firewall(MASTERS.to_owned())));
+        // Private agents have no public address, so SSH goes through a master.
+        if role == Role::Agent && self.has_role(Role::Master) {
+            rules.insert(rule(SSH, TrafficSource::Firewall(MASTERS.to_owned())));
         }
         for (name, balanced, _) in BALANCERS.into_iter().filter(|(_, balanced, _)| *balanced == role) {
-            let from = || Zone::Firewall(balancer(name));
-            rules.extend(self.balanced(balanced).into_iter().map(|port| rule(port, from())));
+            let from = || TrafficSource::Firewall(balancer(name));
+            rules.extend(self.balanced_ports(balanced).into_iter().map(|port| rule(port, from())));
         }
         rules
     }
 
-    /// The ports that the load balancer of a role hands on.
-    fn balanced(&self, role: Role) -> BTreeSet<Port> {
-        if !self.makes(ResourceKind::LoadBalancer) || !self.has(role) {
+    /// The ports that a role's load balancer forwards.
+    fn balanced_ports(&self, role: Role) -> BTreeSet<Port> {
+        if !self.supports(ResourceKind::LoadBalancer) || !self.has_role(role) {
             return BTreeSet::new();
         }
         let of_stack =
-            self.stack.ports(role).filter(|port| port.from == Reach::Outside).map(ServicePort::port);
+            self.stack.ports(role).filter(|port| port.from == PortScope::Outside).map(ServicePort::port);
         let groups = self.groups().filter(|(_, group)| group.role == role);
         of_stack.chain(groups.flat_map(|(_, group)| group.open_ports.iter().copied())).collect()
     }
@@ -205,7 +206,7 @@ impl<'a> Infrastructure<'a> {
     fn balancers(&self) -> Vec<(String, ResourceSpec)> {
         let mut balancers = Vec::new();
         for (name, role, _) in BALANCERS {
-            let ports: Vec<Port> = self.balanced(role).into_iter().collect();
+            let ports: Vec<Port> = self.balanced_ports(role).into_iter().collect();
             if ports.is_empty() {
                 continue;
             }
@@ -220,7 +221,7 @@ impl<'a> Infrastructure<'a> {
         balancers
     }
 
-    /// The machine of a node, with the volumes and the address that only it has.
+    /// A node's machine, with its own volumes and address.
     pub(super) fn machine(
         &self,
         name: &GroupName,
@@ -232,9 +233,9 @@ impl<'a> Infrastructure<'a> {
         let (index, node) = (ordinal as usize - 1, NodeName::of(name, ordinal));
         let zones = if group.zones.is_empty() { &self.zones } else { &group.zones };
         let zone = (!zones.is_empty()).then(|| zones[index % zones.len()].clone());
-        let own_image = self.makes(ResourceKind::Image).then(|| IMAGE.to_owned());
+        let own_image = self.supports(ResourceKind::Image).then(|| IMAGE.to_owned());
         let attached = self.attachments(name, group, &node, zone.as_deref());
-        let mut made = self.of_its_own(group, &attached, zone.as_deref());
+        let mut created = self.dedicated_resources(group, &attached, zone.as_deref());
         let spec = MachineSpec {
             node: node.clone(),
             role: group.role,
@@ -245,11 +246,11 @@ impl<'a> Infrastructure<'a> {
             open_ports: open_ports(self.stack, group),
             existing: existing.cloned(),
             attached,
-            settings: self.abilities.machine_settings.get(&group.role).cloned().unwrap_or_default(),
+            settings: self.capabilities.machine_settings.get(&group.role).cloned().unwrap_or_default(),
         };
         let path = self.path(ResourceKind::Machine, node.to_string());
-        made.push((path, ResourceSpec::Machine(Box::new(spec))));
-        made
+        created.push((path, ResourceSpec::Machine(Box::new(spec))));
+        created
     }
 
     fn attachments(
@@ -259,58 +260,60 @@ impl<'a> Infrastructure<'a> {
         node: &NodeName,
         zone: Option<&str>,
     ) -> Attachments {
-        let Some(zone) = zone.filter(|_| self.makes(ResourceKind::Subnet)) else {
+        let Some(zone) = zone.filter(|_| self.supports(ResourceKind::Subnet)) else {
             return Attachments::default();
         };
-        let of = |kind, name: String| self.makes(kind).then_some(name);
-        let hidden = group.role == Role::Agent && !self.gateways().is_empty();
-        let opened = (!group.open_ports.is_empty()).then(|| opened(name));
-        let firewalls = [EVERYBODY, carried(group.role)].map(str::to_owned).into_iter().chain(opened);
+        let if_supported = |kind, name: String| self.supports(kind).then_some(name);
+        let is_private = group.role == Role::Agent && !self.gateways().is_empty();
+        let group_rules = (!group.open_ports.is_empty()).then(|| group_firewall(name));
+        let firewalls =
+            [COMMON_FIREWALL, role_firewall(group.role)].map(str::to_owned).into_iter().chain(group_rules);
         let is_master = group.role == Role::Master;
         let key = (!self.blueprint.access.authorized_keys.is_empty()).then(|| KEY.to_owned());
-        // A volume cannot move: one in another zone is another one, and the former goes when its machine has let go of it.
+        // A volume cannot change zones, so the zone is part of its name. The old volume is deleted once it is
+        // detached.
         let disks = (1..=group.disks.len()).map(|number| format!("{node}-{number}-{zone}"));
         let balancers = BALANCERS.into_iter().filter(|(_, role, _)| *role == group.role);
-        let balancers = balancers.filter(|(_, role, _)| !self.balanced(*role).is_empty());
+        let balancers = balancers.filter(|(_, role, _)| !self.balanced_ports(*role).is_empty());
         Attachments {
-            subnet: Some(if hidden { private(zone) } else { public(zone) }),
-            firewalls: firewalls.filter(|_| self.makes(ResourceKind::Firewall)).collect(),
-            address: of(ResourceKind::Address, node.to_string()).filter(|_| is_master),
-            key: key.filter(|_| self.makes(ResourceKind::Key)),
-            placement: of(ResourceKind::Placement, MASTERS.to_owned())
+            subnet: Some(if is_private { private(zone) } else { public(zone) }),
+            firewalls: firewalls.filter(|_| self.supports(ResourceKind::Firewall)).collect(),
+            address: if_supported(ResourceKind::Address, node.to_string()).filter(|_| is_master),
+            key: key.filter(|_| self.supports(ResourceKind::Key)),
+            placement: if_supported(ResourceKind::Placement, MASTERS.to_owned())
                 .filter(|_| is_master && self.count(Role::Master) > 1),
-            volumes: disks.filter(|_| self.makes(ResourceKind::Volume)).collect(),
+            volumes: disks.filter(|_| self.supports(ResourceKind::Volume)).collect(),
             balancers: balancers.map(|(name, ..)| name.to_owned()).collect(),
         }
     }
 
-    /// What one machine alone is attached to.
-    fn of_its_own(
+    /// The resources that belong to a single machine.
+    fn dedicated_resources(
         &self,
         group: &Group,
         attached: &Attachments,
         zone: Option<&str>,
     ) -> Vec<(ResourcePath, ResourceSpec)> {
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         if let Some(name) = &attached.address {
             let path = self.path(ResourceKind::Address, name.clone());
-            made.push((path, ResourceSpec::Address));
+            created.push((path, ResourceSpec::Address));
         }
         for (name, disk) in attached.volumes.iter().zip(&group.disks) {
             let spec = VolumeSpec { zone: zone.unwrap_or_default().to_owned(), size_gib: disk.size_gib };
-            made.push((self.path(ResourceKind::Volume, name.clone()), ResourceSpec::Volume(spec)));
+            created.push((self.path(ResourceKind::Volume, name.clone()), ResourceSpec::Volume(spec)));
         }
-        made
+        created
     }
 }
 
-/// A load balancer: its name, the role whose nodes it hands on to, and who may reach it.
-type Balancer = (&'static str, Role, Zone);
+/// A load balancer: its name, the role that it forwards to, and the allowed source.
+type Balancer = (&'static str, Role, TrafficSource);
 const BALANCERS: [Balancer; 2] =
-    [(MASTERS, Role::Master, Zone::Admin), (PUBLIC, Role::PublicAgent, Zone::World)];
+    [(MASTERS, Role::Master, TrafficSource::Admin), (PUBLIC, Role::PublicAgent, TrafficSource::Anywhere)];
 
-/// The firewall that nodes of a role carry.
-fn carried(role: Role) -> &'static str {
+/// The name of a role's firewall.
+fn role_firewall(role: Role) -> &'static str {
     match role {
         Role::Master => MASTERS,
         Role::Agent => "agents",
@@ -326,7 +329,7 @@ fn private(zone: &str) -> String {
     format!("private-{zone}")
 }
 
-fn opened(group: &GroupName) -> String {
+fn group_firewall(group: &GroupName) -> String {
     format!("open-{group}")
 }
 
@@ -334,13 +337,13 @@ fn balancer(name: &str) -> String {
     format!("{name}-balancer")
 }
 
-fn rule(port: Port, from: Zone) -> FirewallRule {
+fn rule(port: Port, from: TrafficSource) -> FirewallRule {
     FirewallRule { port, from }
 }
 
-/// All nodes reach each other's agents; those who run the cluster log in.
-fn everybody() -> BTreeSet<FirewallRule> {
-    BTreeSet::from([rule(SSH, Zone::Admin), rule(AGENT, Zone::Own)])
+/// The rules for every node: agents reach each other, and administrators reach SSH.
+fn common_rules() -> BTreeSet<FirewallRule> {
+    BTreeSet::from([rule(SSH, TrafficSource::Admin), rule(AGENT, TrafficSource::SameFirewall)])
 }
 
 fn firewall(name: &str, rules: BTreeSet<FirewallRule>) -> (String, ResourceSpec) {

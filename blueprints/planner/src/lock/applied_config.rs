@@ -4,16 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::StackChoice;
-use castrum_config::stack::{CheckTemplate, Component, Source, Stack, Undo};
+use castrum_config::blueprint::StackConfig;
+use castrum_config::stack::{CheckTemplate, Component, Reversibility, Source, Stack};
 use castrum_model::names::{ComponentName, Digest, Role};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Lock, Pins};
 
-/// Every makeup that some node may have, by component; the newest last.
-pub type Applied = BTreeMap<ComponentName, Vec<Makeup>>;
+/// For each component, every configuration that a node may still run, the newest last.
+pub type AppliedConfigs = BTreeMap<ComponentName, Vec<AppliedConfig>>;
 
 /// The part of a component or machine that a change concerns.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -88,61 +88,67 @@ pub struct IrreversibleChange {
 }
 
 /// The irreversible changes of each component.
-pub type Irreversible = BTreeMap<ComponentName, BTreeSet<IrreversibleChange>>;
+pub type IrreversibleChanges = BTreeMap<ComponentName, BTreeSet<IrreversibleChange>>;
 
-/// What a component is made of. Long texts are named by their digest; settings and versions are for people to compare.
+/// The configuration of a component. Long texts are stored as digests. Settings and versions are stored in
+/// full, so that users can compare them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Makeup {
-    /// The roles whose nodes carry it.
+pub struct AppliedConfig {
+    /// The roles that run the component.
     pub roles: BTreeSet<Role>,
-    /// Whether it is a quorum store.
+    /// Whether the component is a quorum store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub quorum: bool,
-    /// The version of each package that the stack asks for by name.
+    /// The version of each package that the stack lists by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub versions: BTreeMap<String, String>,
-    /// Its files.
+    /// The digest of the component's bundle.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<Digest>,
-    /// The account that it runs as.
+    /// The account that the process runs as.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
-    /// Its data folders: path to owner and mode.
+    /// The owner and mode of each data directory, by path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub folders: BTreeMap<String, String>,
-    /// Its settings, defaults among them.
+    pub directories: BTreeMap<String, String>,
+    /// The settings, including defaults.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
-    /// The templates of its config files, by path in the config tree.
+    /// The digest of each config file template, by path in the config tree.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub config: BTreeMap<String, Digest>,
-    /// Those of them that a reload takes up.
+    /// The config files that the process can reload without a restart.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub reload: BTreeSet<String>,
-    /// The template of its unit.
+    /// The digest of the systemd unit template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unit: Option<Digest>,
-    /// How its membership is founded.
+    /// The digest of the calls that bootstrap the component's cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub founding: Option<Digest>,
-    /// All that no process reads: checks, facts, how its membership is joined, what it requires.
-    pub watched: Digest,
+    pub bootstrap: Option<Digest>,
+    /// The digest of the parts that no process reads: checks, outputs, join calls and dependencies.
+    pub metadata: Digest,
 }
 
-/// What each component of `stack` is made of, with the settings of a blueprint and the pins of a lock file.
-pub fn makeups(stack: &Stack, choice: &StackChoice, pins: &Pins) -> BTreeMap<ComponentName, Makeup> {
+/// The configuration of each component of `stack`, with the blueprint's settings and the lock file's pins.
+pub fn component_configs(
+    stack: &Stack,
+    choice: &StackConfig,
+    pins: &Pins,
+) -> BTreeMap<ComponentName, AppliedConfig> {
     let each = stack.components.iter();
-    each.map(|(name, component)| (name.clone(), makeup(stack, name, component, choice, pins))).collect()
+    each.map(|(name, component)| (name.clone(), component_config(stack, name, component, choice, pins)))
+        .collect()
 }
 
-fn makeup(
+fn component_config(
     stack: &Stack,
     name: &ComponentName,
     component: &Component,
-    choice: &StackChoice,
+    choice: &StackConfig,
     pins: &Pins,
-) -> Makeup {
+) -> AppliedConfig {
     let chosen = choice.settings.get(name.as_str());
     let setting = |setting: &String, default: &Value| {
         chosen.and_then(|chosen| chosen.get(setting)).unwrap_or(default).clone()
@@ -154,46 +160,58 @@ fn makeup(
     let without_description =
         |check: &CheckTemplate| CheckTemplate { description: String::new(), ..check.clone() };
     let checks: Vec<_> = component.checks.iter().map(without_description).collect();
-    let owner = |folder: &castrum_config::stack::Folder| {
-        let owner = folder.owner.as_deref().or(component.account.as_deref()).unwrap_or("root");
-        format!("{owner} {}", folder.mode)
+    let owner = |directory: &castrum_config::stack::DataDirectory| {
+        let owner = directory.owner.as_deref().or(component.account.as_deref()).unwrap_or("root");
+        format!("{owner} {}", directory.mode)
     };
-    Makeup {
+    AppliedConfig {
         roles: component.roles.clone(),
         quorum: component.quorum,
         versions: versions(component, pins, name),
         bundle: pins.components.get(name).and_then(|locked| Some(locked.bundle.as_ref()?.digest.clone())),
         account: component.account.clone(),
-        folders: component.folders.iter().map(|folder| (folder.path.clone(), owner(folder))).collect(),
+        directories: component
+            .directories
+            .iter()
+            .map(|directory| (directory.path.clone(), owner(directory)))
+            .collect(),
         settings: component.settings.iter().map(|(n, s)| (n.clone(), setting(n, &s.default))).collect(),
         config: component.config.iter().map(|(path, template)| (path.clone(), digest(template))).collect(),
         reload: component.reload.clone(),
         unit: component.unit.as_ref().map(digest),
-        founding: membership.map(|membership| digest_of(&membership.found)),
-        watched: digest_of(&(&component.requires, checks, &component.facts, joined)),
+        bootstrap: membership.map(|membership| digest_of(&membership.bootstrap)),
+        metadata: digest_of(&(&component.requires, checks, &component.outputs, joined)),
     }
 }
 
-/// What the stack asks for by name; what comes along with it is told by the bundle.
+/// The versions of the packages that the stack lists by name. Their dependencies are covered by the bundle's
+/// digest.
 fn versions(component: &Component, pins: &Pins, name: &ComponentName) -> BTreeMap<String, String> {
     let Some(Source::Deb(deb)) = &component.source else { return BTreeMap::new() };
-    let asked: BTreeSet<&str> =
+    let listed: BTreeSet<&str> =
         deb.packages.iter().map(|package| package.split(['/', '=']).next().unwrap_or(package)).collect();
     let locked = pins.components.get(name).into_iter().flat_map(|locked| &locked.packages);
-    let asked = locked.filter(|package| asked.contains(package.name.as_str()));
-    asked.map(|package| (package.name.clone(), package.version.clone())).collect()
+    let listed = locked.filter(|package| listed.contains(package.name.as_str()));
+    listed.map(|package| (package.name.clone(), package.version.clone())).collect()
 }
 
-/// The bundles that some node may still have of versions from which the step to the present one is irreversible.
-pub(crate) fn left_for_good(name: &ComponentName, component: &Component, lock: &Lock) -> BTreeSet<Digest> {
+/// The bundles of earlier versions that nodes may still have, but cannot roll back to because the upgrade is
+/// irreversible.
+pub(crate) fn irreversibly_upgraded_bundles(
+    name: &ComponentName,
+    component: &Component,
+    lock: &Lock,
+) -> BTreeSet<Digest> {
     let Some(rule) = &component.changes.versions else { return BTreeSet::new() };
     let present = versions(component, &lock.pins, name);
-    let is_left = |known: &&Makeup| {
+    let is_irreversible = |known: &&AppliedConfig| {
         let ends = known.versions.get(&rule.package).zip(present.get(&rule.package));
-        ends.is_some_and(|(from, to)| rule.judge(from, to, true).undo == Undo::Irreversible)
+        ends.is_some_and(|(from, to)| {
+            rule.classify(from, to, true).reversibility == Reversibility::Irreversible
+        })
     };
     let known = lock.state.applied_components().get(name).into_iter().flatten();
-    known.filter(is_left).filter_map(|known| known.bundle.clone()).collect()
+    known.filter(is_irreversible).filter_map(|known| known.bundle.clone()).collect()
 }
 
 fn digest_of(data: &impl Serialize) -> Digest {

@@ -7,33 +7,33 @@ use std::collections::BTreeMap;
 
 use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::names::{GroupName, ResourceKind, Role, SiteName};
-use castrum_model::resource::{Abilities, MachineSettings};
+use castrum_model::resource::{Capabilities, MachineSettings};
 use serde::{Deserialize, Serialize};
 
-/// What the machines of a group are made as.
+/// The machine configuration of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct MachineMakeup {
-    /// Where.
+pub struct MachineConfig {
+    /// The site.
     pub site: SiteName,
-    /// What for; `None`: a Castrum wrote it down that did not note that.
+    /// The role. `None` if an older version of Castrum wrote the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
-    /// How many.
+    /// The number of machines.
     pub count: u32,
-    /// Processors.
+    /// The number of CPUs.
     pub cpus: u32,
     /// Memory, in MiB.
     pub memory_mib: u64,
     /// Root disk, in GiB.
     pub disk_gib: u64,
-    /// Where further disks are mounted.
+    /// The mount points of the data disks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<String>,
     /// The size of each data disk in GiB, in the order of `disks`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disk_sizes_gib: Vec<u64>,
-    /// The zones that they are spread over.
+    /// The zones that the machines are spread over.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub zones: Vec<String>,
     /// The site settings that the machines were created with.
@@ -41,25 +41,30 @@ pub struct MachineMakeup {
     pub settings: MachineSettings,
 }
 
-/// What the machines of each group are made as. Machines that exist already are not made: only place, role and number count of them.
-pub type Machines = BTreeMap<GroupName, MachineMakeup>;
+/// The machine configuration of each group. For existing hosts, only site, role and count are recorded.
+pub type MachineConfigs = BTreeMap<GroupName, MachineConfig>;
 
-/// What the machines of a blueprint shall be made as, in places of these abilities.
-pub fn machines(blueprint: &Blueprint, abilities: &BTreeMap<SiteName, Abilities>) -> Machines {
-    let makeup = |group: &Group| {
-        // Where there are subnets, who names no zone is spread over all of them.
+/// The desired machine configuration of each group of a blueprint.
+pub fn machine_configs(
+    blueprint: &Blueprint,
+    capabilities: &BTreeMap<SiteName, Capabilities>,
+) -> MachineConfigs {
+    let config_of = |group: &Group| {
+        // On a provider with subnets, a group without zones is spread over all zones of the site.
         let spread = group.zones.is_empty()
-            && abilities.get(&group.site).is_some_and(|place| place.kinds.contains(&ResourceKind::Subnet));
+            && capabilities
+                .get(&group.site)
+                .is_some_and(|provider| provider.kinds.contains(&ResourceKind::Subnet));
         let zones = if spread { blueprint.zones(&group.site) } else { group.zones.clone() };
-        let settings = abilities.get(&group.site).and_then(|site| site.machine_settings.get(&group.role));
-        let made = makeup(group, zones, settings.cloned().unwrap_or_default());
-        if group.machines.is_empty() { made } else { made.lent() }
+        let settings = capabilities.get(&group.site).and_then(|site| site.machine_settings.get(&group.role));
+        let config = machine_config(group, zones, settings.cloned().unwrap_or_default());
+        if group.machines.is_empty() { config } else { config.for_existing_hosts() }
     };
-    blueprint.groups.iter().map(|(name, group)| (name.clone(), makeup(group))).collect()
+    blueprint.groups.iter().map(|(name, group)| (name.clone(), config_of(group))).collect()
 }
 
-fn makeup(group: &Group, zones: Vec<String>, settings: MachineSettings) -> MachineMakeup {
-    MachineMakeup {
+fn machine_config(group: &Group, zones: Vec<String>, settings: MachineSettings) -> MachineConfig {
+    MachineConfig {
         site: group.site.clone(),
         role: Some(group.role),
         count: group.count,
@@ -73,9 +78,9 @@ fn makeup(group: &Group, zones: Vec<String>, settings: MachineSettings) -> Machi
     }
 }
 
-impl MachineMakeup {
-    /// The same of machines that exist already, which are as they are.
-    pub(crate) fn lent(self) -> Self {
+impl MachineConfig {
+    /// Clears the properties that Castrum does not control on existing hosts.
+    pub(crate) fn for_existing_hosts(self) -> Self {
         let (cpus, memory_mib, disk_gib) = (0, 0, 0);
         Self {
             cpus,
@@ -89,7 +94,7 @@ impl MachineMakeup {
         }
     }
 
-    /// The zone of the node with that number, from 1.
+    /// The zone of the node with this 1-based ordinal.
     pub(crate) fn zone(&self, ordinal: u32) -> Option<&str> {
         let index = (ordinal as usize - 1).checked_rem(self.zones.len())?;
         self.zones.get(index).map(String::as_str)

@@ -11,84 +11,85 @@ use castrum_model::resource::ExistingMachine;
 
 use crate::lock::LockedSite;
 
-/// What is pinned of each site.
-type Pinned = BTreeMap<SiteName, LockedSite>;
+/// The pinned sites.
+type PinnedSites = BTreeMap<SiteName, LockedSite>;
 
-/// The nodes of a group by their numbers, each with its machine where that exists already.
-pub(crate) fn numbered<'a>(
-    pinned: &Pinned,
+/// The ordinals of a group's nodes, each with its existing host if it has one.
+pub(crate) fn node_ordinals<'a>(
+    pinned: &PinnedSites,
     name: &GroupName,
     group: &'a Group,
 ) -> Vec<(u32, Option<&'a ExistingMachine>)> {
     if group.machines.is_empty() {
         return (1..=group.count).map(|number| (number, None)).collect();
     }
-    let lent = pinned.values().flat_map(|site| &site.hosts);
-    let lent: Vec<_> = lent.filter_map(|(node, machine)| Some((number_in(name, node)?, machine))).collect();
-    let mut free = (1..).filter(|number| lent.iter().all(|(taken, _)| taken != number));
-    let number = |machine: &ExistingMachine| kept(&lent, &group.machines, machine).or_else(|| free.next());
+    let hosts = pinned.values().flat_map(|site| &site.hosts);
+    let hosts: Vec<_> = hosts.filter_map(|(node, machine)| Some((number_in(name, node)?, machine))).collect();
+    let mut free = (1..).filter(|number| hosts.iter().all(|(taken, _)| taken != number));
+    let number =
+        |machine: &ExistingMachine| pinned_ordinal(&hosts, &group.machines, machine).or_else(|| free.next());
     let numbers: Vec<Option<u32>> = group.machines.iter().map(number).collect();
     numbers.into_iter().zip(&group.machines).filter_map(|(n, machine)| Some((n?, Some(machine)))).collect()
 }
 
-/// The number that a machine has already: it is reached as before, or has the same private address.
-fn kept(
-    lent: &[(u32, &ExistingMachine)],
+/// The ordinal already pinned for a host, matched by its SSH endpoint or else by its private address.
+fn pinned_ordinal(
+    hosts: &[(u32, &ExistingMachine)],
     listed: &[ExistingMachine],
     machine: &ExistingMachine,
 ) -> Option<u32> {
-    let is_listed = |known: &ExistingMachine| listed.iter().any(|other| other.door() == known.door());
-    let reached = lent.iter().find(|(_, known)| known.door() == machine.door());
+    let is_listed = |known: &ExistingMachine| listed.iter().any(|other| other.endpoint() == known.endpoint());
+    let reached = hosts.iter().find(|(_, known)| known.endpoint() == machine.endpoint());
     let same = |known: &ExistingMachine| {
         known.private_address.is_some() && known.private_address == machine.private_address
     };
-    let moved = || lent.iter().find(|(_, known)| same(known) && !is_listed(known));
+    let moved = || hosts.iter().find(|(_, known)| same(known) && !is_listed(known));
     reached.or_else(moved).map(|(number, _)| *number)
 }
 
 fn number_in(group: &GroupName, node: &NodeName) -> Option<u32> {
-    let (of, number) = node.as_str().rsplit_once('-')?;
-    number.parse().ok().filter(|_| of == group.as_str())
+    let (prefix, number) = node.as_str().rsplit_once('-')?;
+    number.parse().ok().filter(|_| prefix == group.as_str())
 }
 
-/// The highest number of a node of the group whose machine was lent: these keep their numbers when others go.
-pub(crate) fn last_number(pinned: &Pinned, group: &GroupName) -> u32 {
-    let lent = pinned.values().flat_map(|site| site.hosts.keys());
-    lent.filter_map(|node| number_in(group, node)).max().unwrap_or(0)
+/// The highest ordinal among the group's existing hosts. Hosts keep their ordinals when others are removed.
+pub(crate) fn last_number(pinned: &PinnedSites, group: &GroupName) -> u32 {
+    let hosts = pinned.values().flat_map(|site| site.hosts.keys());
+    hosts.filter_map(|node| number_in(group, node)).max().unwrap_or(0)
 }
 
 /// The nodes that a blueprint declares.
-pub fn declared_nodes(blueprint: &Blueprint, pinned: &Pinned) -> Vec<NodeName> {
+pub fn declared_nodes(blueprint: &Blueprint, pinned: &PinnedSites) -> Vec<NodeName> {
     let groups = blueprint.groups.iter();
     let numbers = groups.flat_map(|(name, group)| {
-        numbered(pinned, name, group).into_iter().map(move |(number, _)| NodeName::of(name, number))
+        node_ordinals(pinned, name, group).into_iter().map(move |(number, _)| NodeName::of(name, number))
     });
     numbers.collect()
 }
 
-/// The machines that exist already and are declared in a site, by the path of their resource.
+/// The existing hosts that the blueprint declares in a site, by resource path.
 pub fn existing_machines(
     blueprint: &Blueprint,
-    pinned: &Pinned,
+    pinned: &PinnedSites,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, ExistingMachine> {
     let groups = blueprint.groups.iter().filter(|(_, group)| group.site == *site);
     let machines = groups.flat_map(|(name, group)| {
         let path = move |number| ResourcePath::machine(site, &NodeName::of(name, number));
-        let numbered = numbered(pinned, name, group).into_iter();
+        let numbered = node_ordinals(pinned, name, group).into_iter();
         numbered.filter_map(move |(number, machine)| Some((path(number), machine?.clone())))
     });
     machines.collect()
 }
 
-/// The machines that were lent to a site, are declared no more, and may not be released yet.
-pub fn former_machines(
+/// The existing hosts of a site that are no longer declared and may still need to be released.
+pub fn undeclared_hosts(
     blueprint: &Blueprint,
-    pinned: &Pinned,
+    pinned: &PinnedSites,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, ExistingMachine> {
     let declared = existing_machines(blueprint, pinned, site);
-    let lent = pinned.get(site).into_iter().flat_map(|pinned| &pinned.hosts);
-    let lent = lent.map(|(node, machine)| (ResourcePath::machine(site, node), machine.clone()));
-    lent.filter(|(path, _)| !declared.contains_key(path)).collect()
+    let hosts = pinned.get(site).into_iter().flat_map(|pinned| &pinned.hosts);
+    let hosts = hosts.map(|(node, machine)| (ResourcePath::machine(site, node), machine.clone()));
+    hosts.filter(|(path, _)| !declared.contains_key(path)).collect()
 }

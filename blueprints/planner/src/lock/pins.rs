@@ -82,29 +82,29 @@ pub struct LockedStack {
     pub digest: Digest,
 }
 
-/// An image of a place's own.
+/// A machine image of a provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockedImage {
-    /// The release that was looked for, as in `debian-12`.
+    /// The OS release that was looked up, such as `debian-12`.
     pub release: String,
-    /// The place's own id of it.
+    /// The provider's id of the image.
     pub id: String,
 }
 
-/// What a component is made of.
+/// The pinned packages and bundle of a component.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockedComponent {
-    /// The digest of the source as the stack declares it; another one means that it is resolved anew.
+    /// The digest of the source declaration in the stack. If it changes, the packages are resolved again.
     pub source: Option<Digest>,
-    /// The release that the packages were taken from; `None`: the nodes' own.
+    /// The Debian release that the packages come from. `None` means the nodes' own release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<String>,
     /// The packages, in order of name.
     #[serde(default)]
     pub packages: Vec<LockedPackage>,
-    /// The bundle made of them.
+    /// The bundle built from the packages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<Blob>,
 }

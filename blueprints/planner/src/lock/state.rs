@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::PinnedAvailability;
 use castrum_model::manifest::Blob;
-use castrum_model::membership::{Charter, Charters, pinned};
+use castrum_model::membership::{MemberList, MemberLists, pin_member_list};
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{Applied, Irreversible, Machines, Makeup, NodeLifecycle};
+use super::{AppliedConfig, AppliedConfigs, IrreversibleChanges, MachineConfigs, NodeLifecycle};
 
 /// The facts about a cluster that cannot be observed: members, operations in progress and the applied configuration.
 ///
@@ -21,9 +21,9 @@ pub struct ClusterState {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     bootstrap_nodes: BTreeMap<ComponentName, NodeName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    members: Charters,
+    members: MemberLists,
     /// How often the whole cluster was bootstrapped again after losing all masters.
-    #[serde(skip_serializing_if = "castrum_model::manifest::is_first")]
+    #[serde(skip_serializing_if = "castrum_model::manifest::is_first_epoch")]
     cluster_epoch: u64,
     /// How often each component was bootstrapped again from a backup.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -35,11 +35,11 @@ pub struct ClusterState {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     lifecycles: BTreeMap<NodeName, NodeLifecycle>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    applied_components: Applied,
+    applied_components: AppliedConfigs,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    applied_machines: Machines,
+    applied_machines: MachineConfigs,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    backed_up_changes: Irreversible,
+    backed_up_changes: IrreversibleChanges,
 }
 
 /// A restore in progress. It fixes the snapshot, so that every master gets the same one even if the run is interrupted.
@@ -73,7 +73,7 @@ pub enum StateChange {
         /// The component.
         component: ComponentName,
         /// The next version of the member list.
-        members: Charter,
+        members: MemberList,
     },
     /// Starts a new epoch after all masters were lost: clears the bootstrap nodes and the members of every component.
     BeginEpoch,
@@ -148,20 +148,20 @@ pub enum StateChange {
     /// Records the configurations that are about to be rolled out. Earlier ones are kept until [`Self::EndRollout`].
     BeginRollout {
         /// The new configuration of each component.
-        components: BTreeMap<ComponentName, Makeup>,
+        components: BTreeMap<ComponentName, AppliedConfig>,
         /// The components that no node runs. Their earlier configurations are dropped.
         undeployed: BTreeSet<ComponentName>,
     },
     /// Records the specification of the machines of each group.
-    SetAppliedMachines(Machines),
+    SetAppliedMachines(MachineConfigs),
     /// Records that a backup was taken before these irreversible changes.
-    RecordBackup(Irreversible),
+    RecordBackup(IrreversibleChanges),
     /// Records that the cluster has converged: every node has this configuration and its declared role.
     EndRollout {
         /// The configuration of each component.
-        components: BTreeMap<ComponentName, Makeup>,
+        components: BTreeMap<ComponentName, AppliedConfig>,
         /// The specification of the machines of each group.
-        machines: Machines,
+        machines: MachineConfigs,
     },
     /// Forgets everything except the epochs, after the cluster was destroyed.
     Reset,
@@ -179,7 +179,7 @@ impl ClusterState {
     }
 
     /// The members of each component whose membership Castrum manages, and the change in progress.
-    pub fn members(&self) -> &Charters {
+    pub fn members(&self) -> &MemberLists {
         &self.members
     }
 
@@ -199,17 +199,17 @@ impl ClusterState {
     }
 
     /// Every configuration of each component that a node may still run, the newest last.
-    pub fn applied_components(&self) -> &Applied {
+    pub fn applied_components(&self) -> &AppliedConfigs {
         &self.applied_components
     }
 
     /// The specification that the machines of each group were created with.
-    pub fn applied_machines(&self) -> &Machines {
+    pub fn applied_machines(&self) -> &MachineConfigs {
         &self.applied_machines
     }
 
     /// The irreversible changes in progress for which a backup has been taken.
-    pub fn backed_up_changes(&self) -> &Irreversible {
+    pub fn backed_up_changes(&self) -> &IrreversibleChanges {
         &self.backed_up_changes
     }
 
@@ -257,21 +257,21 @@ impl ClusterState {
                 }
             }
             StateChange::SetMembers { component, members } => {
-                pinned(&mut self.members, &component, &members);
+                pin_member_list(&mut self.members, &component, &members);
             }
             StateChange::BeginEpoch => {
                 self.bootstrap_nodes.clear();
                 self.cluster_epoch += 1;
                 for members in self.members.values_mut() {
                     // The serial keeps growing, so that an answer to an old request is never taken for a new one.
-                    *members = Charter { serial: members.serial + 1, ..Charter::default() };
+                    *members = MemberList { serial: members.serial + 1, ..MemberList::default() };
                 }
             }
             StateChange::BeginRestore { component, restore, bootstrap, lost } => {
                 if let Some(members) = self.members.get_mut(&component) {
-                    *members = members.begun_anew();
+                    *members = members.rebootstrapped();
                     if !lost.is_empty() {
-                        *members = members.without(&lost);
+                        *members = members.without_members(&lost);
                     }
                 }
                 self.restores.insert(component.clone(), restore);
@@ -433,7 +433,7 @@ mod tests {
     fn a_moving_node_keeps_its_role_until_the_rollout_ends() {
         let role = StateChange::SetPreviousRole { node: node(), role: Some(Role::Agent) };
         let decommission = StateChange::Decommission { node: node(), at: Timestamp(1) };
-        let end = StateChange::EndRollout { components: BTreeMap::new(), machines: Machines::new() };
+        let end = StateChange::EndRollout { components: BTreeMap::new(), machines: MachineConfigs::new() };
         assert_eq!(
             lifecycle_after(&[&role, &decommission]),
             Some(NodeLifecycle::Moving { previous_role: Role::Agent, decommissioned_at: Some(Timestamp(1)) })

@@ -6,40 +6,40 @@ use castrum_model::names::{ComponentName, Digest};
 
 use crate::lock::{LockedComponent, Pins};
 
-/// Why pins cannot be taken back.
+/// Why the pins cannot be rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BackError {
-    /// Nothing is kept from before.
-    #[error("nothing was upgraded that could be taken back")]
-    Nothing,
+pub enum PinRollbackError {
+    /// No previous pins are recorded.
+    #[error("there is no upgrade to roll back")]
+    NoUpgrade,
     /// The component was not part of the last upgrade.
     #[error("the last upgrade did not change `{component}`")]
     NotUpgraded {
         /// The component.
         component: ComponentName,
     },
-    /// The stack asks for something else by now.
-    #[error("the stack declares other files of `{component}` than before the upgrade")]
-    OtherSource {
+    /// The stack's source for the component has changed since the upgrade.
+    #[error("the stack's source for `{component}` has changed since the upgrade")]
+    SourceChanged {
         /// The component.
         component: ComponentName,
     },
 }
 
-/// Pins what was resolved anew, and keeps what that replaces as [`Pins::previous_components`]. Returns the components that have other
-/// packages than before; if there are none, nothing is kept anew.
-pub fn upgraded(
+/// Pins newly resolved packages, and saves the replaced pins in [`Pins::previous_components`]. Returns the
+/// components whose packages changed. If there are none, the previous pins are left as they are.
+pub fn upgrade_pins(
     pins: &mut Pins,
     resolved: BTreeMap<ComponentName, LockedComponent>,
 ) -> BTreeSet<ComponentName> {
     let mut before = BTreeMap::new();
     for (name, new) in resolved {
-        let Some(held) = pins.components.get_mut(&name) else { continue };
-        if held.packages == new.packages {
-            (held.source, held.release) = (new.source, new.release);
+        let Some(current) = pins.components.get_mut(&name) else { continue };
+        if current.packages == new.packages {
+            (current.source, current.release) = (new.source, new.release);
             continue;
         }
-        before.insert(name, std::mem::replace(held, new));
+        before.insert(name, std::mem::replace(current, new));
     }
     let moved: BTreeSet<ComponentName> = before.keys().cloned().collect();
     if !moved.is_empty() {
@@ -48,29 +48,32 @@ pub fn upgraded(
     moved
 }
 
-/// Pins again what was pinned before the last upgrade, of `chosen` or, if that is empty, of everything. `sources` are the
-/// digests of what the stack asks for now.
-pub fn taken_back(
+/// Restores the pins from before the last upgrade for the `chosen` components, or for all if `chosen` is
+/// empty. `sources` are the digests of the stack's current source declarations. On error, `pins` is unchanged.
+pub fn roll_back_pins(
     pins: &mut Pins,
     chosen: &BTreeSet<ComponentName>,
     sources: &BTreeMap<ComponentName, Digest>,
-) -> Result<(), BackError> {
+) -> Result<(), PinRollbackError> {
     let missing = chosen.iter().find(|name| !pins.previous_components.contains_key(*name));
     if pins.previous_components.is_empty() {
-        return Err(BackError::Nothing);
+        return Err(PinRollbackError::NoUpgrade);
     }
     if let Some(component) = missing {
-        return Err(BackError::NotUpgraded { component: component.clone() });
+        return Err(PinRollbackError::NotUpgraded { component: component.clone() });
     }
-    let wanted = |name: &ComponentName| chosen.is_empty() || chosen.contains(name);
-    let (back, kept): (BTreeMap<_, _>, _) =
-        std::mem::take(&mut pins.previous_components).into_iter().partition(|(name, _)| wanted(name));
-    let other = back.iter().find(|(name, before)| before.source.as_ref() != sources.get(*name));
-    if let Some((component, _)) = other {
-        return Err(BackError::OtherSource { component: component.clone() });
+    let is_chosen = |name: &ComponentName| chosen.is_empty() || chosen.contains(name);
+    let changed_source = pins
+        .previous_components
+        .iter()
+        .find(|&(name, previous)| is_chosen(name) && previous.source.as_ref() != sources.get(name));
+    if let Some((component, _)) = changed_source {
+        return Err(PinRollbackError::SourceChanged { component: component.clone() });
     }
-    pins.previous_components = kept;
-    pins.components.extend(back);
+    let (restored, remaining): (BTreeMap<_, _>, _) =
+        std::mem::take(&mut pins.previous_components).into_iter().partition(|(name, _)| is_chosen(name));
+    pins.previous_components = remaining;
+    pins.components.extend(restored);
     Ok(())
 }
 
@@ -102,42 +105,45 @@ mod tests {
     }
 
     #[test]
-    fn there_is_one_way_back_and_it_leads_to_what_was_pinned() {
+    fn one_rollback_restores_the_previous_pins() {
         let mut pins = pins();
         let first = pins.clone();
         let newer = [(name("a"), pinned("2", Some("trixie"))), (name("b"), pinned("2", None))];
-        assert_eq!(upgraded(&mut pins, newer.clone().into()), [name("a"), name("b")].into());
+        assert_eq!(upgrade_pins(&mut pins, newer.clone().into()), [name("a"), name("b")].into());
         assert_eq!(pins.previous_components, first.components);
         let same = pins.clone();
         assert!(
-            upgraded(&mut pins, newer.into()).is_empty() && pins == same,
-            "nothing newer keeps the way back"
+            upgrade_pins(&mut pins, newer.into()).is_empty() && pins == same,
+            "an upgrade without changes keeps the rollback target"
         );
-        taken_back(&mut pins, &[name("a")].into(), &sources()).expect("one of both");
+        roll_back_pins(&mut pins, &[name("a")].into(), &sources()).expect("one of both");
         assert_eq!(pins.components[&name("a")], first.components[&name("a")]);
         assert_eq!(pins.previous_components.keys().collect::<Vec<_>>(), [&name("b")]);
-        taken_back(&mut pins, &BTreeSet::new(), &sources()).expect("the rest");
+        roll_back_pins(&mut pins, &BTreeSet::new(), &sources()).expect("the rest");
         assert_eq!(pins, first);
-        assert_eq!(taken_back(&mut pins, &BTreeSet::new(), &sources()), Err(BackError::Nothing));
+        assert_eq!(roll_back_pins(&mut pins, &BTreeSet::new(), &sources()), Err(PinRollbackError::NoUpgrade));
     }
 
     #[test]
     fn the_same_packages_of_another_release_are_no_upgrade() {
         let mut pins = pins();
-        assert!(upgraded(&mut pins, [(name("a"), pinned("1", Some("trixie")))].into()).is_empty());
+        assert!(upgrade_pins(&mut pins, [(name("a"), pinned("1", Some("trixie")))].into()).is_empty());
         assert_eq!(pins.components[&name("a")].release.as_deref(), Some("trixie"));
         assert!(pins.previous_components.is_empty());
     }
 
     #[test]
-    fn what_cannot_be_taken_back_is_said_and_nothing_is_changed_for_it() {
+    fn impossible_rollback_is_an_error_and_keeps_the_current_pins() {
         let mut pins = pins();
-        upgraded(&mut pins, [(name("a"), pinned("2", None))].into());
-        let error = taken_back(&mut pins, &[name("b")].into(), &sources()).expect_err("b is as it was");
-        assert_eq!(error, BackError::NotUpgraded { component: name("b") });
+        upgrade_pins(&mut pins, [(name("a"), pinned("2", None))].into());
+        let upgraded = pins.clone();
+        let error =
+            roll_back_pins(&mut pins, &[name("b")].into(), &sources()).expect_err("b was not upgraded");
+        assert_eq!(error, PinRollbackError::NotUpgraded { component: name("b") });
         let other = [(name("a"), Digest::of(b"other"))].into();
-        let error = taken_back(&mut pins, &BTreeSet::new(), &other).expect_err("another stack");
-        assert_eq!(error, BackError::OtherSource { component: name("a") });
+        let error = roll_back_pins(&mut pins, &BTreeSet::new(), &other).expect_err("another stack");
+        assert_eq!(error, PinRollbackError::SourceChanged { component: name("a") });
         assert_eq!(pins.components[&name("a")], pinned("2", None));
+        assert_eq!(pins, upgraded, "a failed rollback keeps the rollback target");
     }
 }

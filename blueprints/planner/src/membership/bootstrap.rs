@@ -1,66 +1,79 @@
 //! Chooses the bootstrap node of each clustered component, and replaces it when it is gone.
 
-use castrum_model::membership::Seat;
+use castrum_model::membership::Member;
 use castrum_model::names::{ComponentName, NodeName, Role};
-use castrum_model::planted;
 
-use crate::cluster::members::{self, Health};
-use crate::cluster::nodes::{Held, Standings};
-use crate::cluster::readiness::{Survey, waits};
+use crate::cluster::members::{self, MemberHealth};
+use crate::cluster::nodes::{NodeStates, ReachableNode};
+use crate::cluster::readiness::{ClusterReadiness, start_wait_reason};
 use crate::cluster::restores;
 use crate::draft::Draft;
 use crate::plan::{Action, StepReason};
 
-/// Chooses, once and for all, the node that founds each membership. It is pinned before it is asked to.
-pub(crate) fn found(draft: &mut Draft<'_>, standings: &Standings<'_>, survey: &Survey<'_>) {
+/// Chooses the bootstrap node of each clustered component. The choice is recorded before the node is told to
+/// bootstrap.
+pub(crate) fn choose_bootstrap_nodes(
+    draft: &mut Draft<'_>,
+    node_states: &NodeStates<'_>,
+    readiness: &ClusterReadiness<'_>,
+) {
     let desired = draft.desired;
     for name in desired.renderer.names() {
         if !desired.renderer.has_membership(name) || desired.state.bootstrap_nodes().contains_key(name) {
             continue;
         }
-        let ready = |held: &Held<'_>| {
-            desired.carried[&held.standing.node.role].contains(name)
-                && restores::requirements_restored(desired, held.standing, name)
-                && waits(draft, survey, held, name).is_none()
+        let ready = |live: &ReachableNode<'_>| {
+            desired.role_components[&live.node_state.node.role].contains(name)
+                && restores::requirements_restored(desired, live.node_state, name)
+                && start_wait_reason(draft, readiness, live, name).is_none()
         };
-        let candidates = standings.iter().filter(|(_, s)| s.node.role == Role::Master && !s.set_aside);
-        let held =
-            candidates.filter_map(|(name, standing)| Some(Held { name, standing, heard: standing.heard? }));
-        if let Some(founder) = held.into_iter().find(ready).map(|held| held.name.clone()) {
-            let action = Action::Found { component: name.clone(), node: founder.clone(), instead_of: None };
-            draft.step(action, StepReason::FirstCandidate { node: founder });
+        let candidates = node_states.iter().filter(|(_, s)| s.node.role == Role::Master && !s.failed);
+        let live = candidates.filter_map(|(name, node_state)| {
+            Some(ReachableNode { name, node_state, heartbeat: node_state.heartbeat? })
+        });
+        if let Some(bootstrap_node) = live.into_iter().find(ready).map(|live| live.name.clone()) {
+            let action = Action::SetBootstrapNode {
+                component: name.clone(),
+                node: bootstrap_node.clone(),
+                replaces: None,
+            };
+            draft.step(action, StepReason::FirstCandidate { node: bootstrap_node });
         }
     }
 }
 
-/// A founder in the place of one that is a member no more, or whose machine is gone, for each membership that has such a one:
-/// whoever comes later joins through it. Whether there is any to be chosen.
-pub(crate) fn replace_founders(draft: &mut Draft<'_>, standings: &Standings<'_>) -> bool {
+/// Replaces each bootstrap node that is no longer a member or has lost its machine, because new nodes join
+/// through it. Returns whether a replacement was chosen.
+pub(crate) fn replace_bootstrap_nodes(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> bool {
     let desired = draft.desired;
-    if planted!(FounderStays)
-        || !members::are_pinned(desired)
+    if !members::has_all_member_lists(desired)
         || members::is_changing(desired)
         || !desired.state.restores().is_empty()
     {
         return false;
     }
-    // Whoever waits to join through one whose machine is gone may be needed for the majority that expels it.
-    let (there, all) = members::seats_there(desired, draft.observed);
-    let is_dead = |name: &ComponentName, node: &NodeName, seat: &Seat| {
-        there > all / 2 && members::health(draft, standings, name, node, seat) == Health::Dead
+    // A node that waits to join through a dead bootstrap node may be needed for the majority that removes it.
+    let (present, all) = members::count_present_members(desired, draft.observed);
+    let is_dead = |name: &ComponentName, node: &NodeName, member: &Member| {
+        present > all / 2 && members::health(draft, node_states, name, node, member) == MemberHealth::Dead
     };
-    let is_away = |(name, founder): &(&ComponentName, &NodeName)| {
-        members::seat_of(desired, founder).is_none_or(|seat| is_dead(name, founder, seat))
+    let is_away = |(name, bootstrap_node): &(&ComponentName, &NodeName)| {
+        members::find_member(desired, bootstrap_node)
+            .is_none_or(|member| is_dead(name, bootstrap_node, member))
     };
     let mut chosen = false;
-    let founders: Vec<_> = desired.state.bootstrap_nodes().iter().filter(is_away).collect();
-    for (name, founder) in founders {
-        let counted = standings.iter().filter(|(_, s)| s.node.role == Role::Master && s.address.is_some());
-        let mut able = counted.filter(|(node, s)| members::is_counted(desired, node, s.node) && !s.set_aside);
-        let Some((other, _)) = able.find(|(_, s)| members::is_healthy(s.heard, name)) else { continue };
-        let reason = StepReason::BootstrapNodeRemoved { former: founder.clone(), node: (*other).clone() };
+    let bootstrap_nodes: Vec<_> = desired.state.bootstrap_nodes().iter().filter(is_away).collect();
+    for (name, bootstrap_node) in bootstrap_nodes {
+        let counted = node_states.iter().filter(|(_, s)| s.node.role == Role::Master && s.address.is_some());
+        let mut eligible =
+            counted.filter(|(node, s)| members::is_listed_to_peers(desired, node, s.node) && !s.failed);
+        let Some((other, _)) = eligible.find(|(_, s)| members::is_healthy(s.heartbeat, name)) else {
+            continue;
+        };
+        let reason =
+            StepReason::BootstrapNodeRemoved { former: bootstrap_node.clone(), node: (*other).clone() };
         let (component, node) = (name.clone(), (*other).clone());
-        let action = Action::Found { component, node, instead_of: Some(founder.clone()) };
+        let action = Action::SetBootstrapNode { component, node, replaces: Some(bootstrap_node.clone()) };
         draft.step(action, reason);
         chosen = true;
     }

@@ -12,22 +12,20 @@ use crate::cluster::members;
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::Observed;
 
-/// The blueprint declares other masters than those that the cluster has, and they cannot be changed so.
+/// Why the cluster's masters cannot be changed to the ones that the blueprint declares.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum OtherMasters {
-    /// It is not written down who the members are.
-    #[error("the cluster has the masters {}, and the blueprint declares {}", listed(.pinned), listed(.declared))]
-    Fixed {
-        /// Those that it has.
+pub enum MasterChangeError {
+    /// No member list is recorded.
+    #[error("the cluster has the masters {}, but the blueprint declares {}", listed(.pinned), listed(.declared))]
+    NoMemberList {
+        /// The current masters.
         pinned: BTreeSet<NodeName>,
-        /// Those that are declared.
+        /// The declared masters.
         declared: BTreeSet<NodeName>,
     },
-    /// A machine that was lent is declared under another name than that of the member that it carries.
-    #[error(
-        "the machine of the master {node} carries the master {member}, which is a member under that name"
-    )]
-    OtherName {
+    /// An existing host is declared under a name other than that of the member running on it.
+    #[error("the host declared for master {node} already runs the member {member}, which cannot be renamed")]
+    HostRenamed {
         /// The declared master.
         node: NodeName,
         /// The member.
@@ -35,41 +33,43 @@ pub enum OtherMasters {
     },
     /// The majority of members is gone.
     #[error(
-        "the machines of {there} of {all} masters are there, which is no majority, and nothing can be changed without one"
+        "only {present} of {all} masters have a machine, and membership cannot change without a majority"
     )]
     NoMajority {
-        /// How many are there.
-        there: usize,
-        /// How many there are.
+        /// How many members have a machine.
+        present: usize,
+        /// The total number of members.
         all: usize,
     },
-    /// The machine of a master is to be replaced, and nobody is there to let the next one in.
+    /// A master must be replaced, but no other member could add its replacement.
     #[error(
-        "the machine of the master {node} is to be replaced, and no other master is a member that could let the next one in"
+        "cannot replace the machine of master {node}: no other master is a member that could add the replacement"
     )]
-    Alone {
+    OnlyMember {
         /// The master.
         node: NodeName,
     },
 }
 
-impl OtherMasters {
-    /// What can be done about it.
-    pub fn remedy(&self) -> &'static str {
+impl MasterChangeError {
+    /// The next step for the operator.
+    pub fn hint(&self) -> &'static str {
         match self {
-            Self::Fixed { .. } => {
-                "declare those that there are, and apply that first: others can be declared once it is done"
+            Self::NoMemberList { .. } => {
+                "declare the current masters and apply that first; the masters can be changed afterwards"
             }
-            Self::OtherName { .. } => {
-                "declare it under the name that it has; a master of another name takes another machine. If only the address of \
-                 its machine is another one, `castrum forget` the name that it has first: it keeps that then"
+            Self::HostRenamed { .. } => {
+                "declare the host under its current name; a master with a new name needs a different host. \
+                 If only the host's address changed, first run `castrum forget` on its current name, so \
+                 that it keeps that name"
             }
-            Self::Alone { .. } => {
-                "leave it the machine that it has; or declare further masters, and apply that first; or \
-                 `castrum backup`, and `castrum restore` onto new ones"
+            Self::OnlyMember { .. } => {
+                "keep the current machine; or add more masters and apply that first; or run `castrum \
+                 backup`, then `castrum restore` onto new masters"
             }
             Self::NoMajority { .. } => {
-                "bring machines back at their place; if they are gone for good, `castrum restore` begins with what a backup holds"
+                "bring the machines back at their provider; if they are permanently lost, run `castrum \
+                 restore` to recover from a backup"
             }
         }
     }
@@ -79,60 +79,61 @@ fn listed(names: &BTreeSet<NodeName>) -> String {
     names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// The masters to pin: those that are declared. An error if the cluster has others, of which some machine is there, or may be
-/// there where nobody can look, and those that it has cannot become those that are declared.
+/// Returns the declared masters, to be pinned. Fails if different masters exist, or may exist in an
+/// unobserved site, and cannot be changed to the declared ones.
 pub fn masters_to_pin(
     pinned: &BTreeSet<NodeName>,
     desired: &Desired,
     observed: &Observed,
-) -> Result<BTreeSet<NodeName>, OtherMasters> {
+) -> Result<BTreeSet<NodeName>, MasterChangeError> {
     let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
     let declared: BTreeSet<NodeName> = masters.map(|(name, _)| name.clone()).collect();
-    let desired = &*desired.as_seen(observed);
-    if let Some(node) = alone(desired, observed) {
-        return Err(OtherMasters::Alone { node });
+    let desired = &*desired.adjusted_to(observed);
+    if let Some(node) = irreplaceable_master(desired, observed) {
+        return Err(MasterChangeError::OnlyMember { node });
     }
     if pinned.is_empty() || *pinned == declared {
         return Ok(declared);
     }
     let is_pinned = |name: &str| name.parse().is_ok_and(|name: NodeName| pinned.contains(&name));
     let mut machines = observed.resources.keys().filter(|path| path.kind == ResourceKind::Machine);
-    if observed.blind.is_empty() && !machines.any(|path| is_pinned(&path.name)) {
+    if observed.unobserved.is_empty() && !machines.any(|path| is_pinned(&path.name)) {
         return Ok(declared);
     }
-    if !members::are_pinned(desired) {
-        return Err(OtherMasters::Fixed { pinned: pinned.clone(), declared });
+    if !members::has_all_member_lists(desired) {
+        return Err(MasterChangeError::NoMemberList { pinned: pinned.clone(), declared });
     }
-    let (there, all) = members::seats_there(desired, observed);
-    if there <= all / 2 {
-        return Err(OtherMasters::NoMajority { there, all });
+    let (present, all) = members::count_present_members(desired, observed);
+    if present <= all / 2 {
+        return Err(MasterChangeError::NoMajority { present, all });
     }
     match declared.iter().find_map(|node| Some((node, member_on(desired, observed, node)?))) {
-        Some((node, member)) => Err(OtherMasters::OtherName { node: node.clone(), member }),
+        Some((node, member)) => Err(MasterChangeError::HostRenamed { node: node.clone(), member }),
         None => Ok(declared),
     }
 }
 
-/// The member of another name on the machine that a master is declared with, where machines are lent.
+/// The member with a different name that runs on the existing host declared for `node`.
 fn member_on(desired: &Desired, observed: &Observed, node: &NodeName) -> Option<NodeName> {
     let ResourceSpec::Machine(spec) = desired.resources.get(&desired.nodes[node].machine)? else {
         return None;
     };
-    let lent = spec.existing.as_ref()?;
-    let carried = observed.resources.values().filter(|seen| seen.id == lent.address);
-    let mut names = carried.filter_map(|seen| seen.path.name.parse::<NodeName>().ok());
-    names.find(|name| name != node && members::seat_of(desired, name).is_some())
+    let host = spec.existing.as_ref()?;
+    let on_host = observed.resources.values().filter(|resource| resource.id == host.address);
+    let mut names = on_host.filter_map(|resource| resource.path.name.parse::<NodeName>().ok());
+    names.find(|name| name != node && members::find_member(desired, name).is_some())
 }
 
-/// A master whose machine is to be replaced while no other is a member, or where there are no members that can be changed. Where
-/// the members are only to be written down yet, it is not known.
-fn alone(desired: &Desired, observed: &Observed) -> Option<NodeName> {
-    if !members::are_pinned(desired) && !desired.renderer.chartered().is_empty() {
+/// A master that is marked for replacement although no other member could add its replacement. Returns `None`
+/// while the member lists are not recorded yet.
+fn irreplaceable_master(desired: &Desired, observed: &Observed) -> Option<NodeName> {
+    if !members::has_all_member_lists(desired) && !desired.renderer.components_with_member_list().is_empty() {
         return None;
     }
     let replaced = |(name, node): &(&NodeName, &DesiredNode)| {
-        let there = desired.is_replaced(&node.machine) && observed.resources.contains_key(&node.machine);
-        node.role == Role::Master && there && members::others(desired, name) == 0
+        let is_replaced =
+            desired.is_replaced(&node.machine) && observed.resources.contains_key(&node.machine);
+        node.role == Role::Master && is_replaced && members::other_member_count(desired, name) == 0
     };
     desired.nodes.iter().find(replaced).map(|(name, _)| name.clone())
 }
@@ -142,10 +143,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_are_said_by_name() {
+    fn error_lists_current_and_declared_masters() {
         let names = |names: &[&str]| names.iter().map(|name| name.parse().expect("a name")).collect();
-        let other = OtherMasters::Fixed { pinned: names(&["a-1"]), declared: names(&["a-1", "a-2"]) };
-        let said = "the cluster has the masters a-1, and the blueprint declares a-1, a-2";
-        assert_eq!(other.to_string(), said);
+        let other =
+            MasterChangeError::NoMemberList { pinned: names(&["a-1"]), declared: names(&["a-1", "a-2"]) };
+        let message = "the cluster has the masters a-1, but the blueprint declares a-1, a-2";
+        assert_eq!(other.to_string(), message);
     }
 }

@@ -8,147 +8,165 @@ pub(crate) mod bootstrap;
 mod masters;
 mod selection;
 
-use castrum_model::membership::{Charter, MemberChange, Pending, Seat, Since};
+use castrum_model::membership::{Member, MemberChange, MemberList, MemberOrigin, PendingMemberChange};
 use castrum_model::names::{ComponentName, NodeName, Role};
-use castrum_model::planted;
 
-use crate::cluster::members::{self, Health};
-use crate::cluster::nodes::{Standing, Standings};
-use crate::cluster::readiness::Survey;
+use crate::cluster::members::{self, MemberHealth};
+use crate::cluster::nodes::{NodeState, NodeStates};
+use crate::cluster::readiness::ClusterReadiness;
 use crate::draft::{Draft, Wait};
-use crate::observed::NodeSeen;
-use crate::plan::{Action, Area, FailureReason, StepReason, Subject, WaitReason};
-use crate::safety::progress::Hope;
-use selection::{Members, Next};
+use crate::observed::ObservedNode;
+use crate::plan::{Action, FailureArea, FailureReason, StepReason, Subject, WaitReason};
+use crate::safety::progress::ProgressAnalysis;
+use selection::{ChangeSelector, Selection};
 
-pub use masters::{OtherMasters, masters_to_pin};
+pub use masters::{MasterChangeError, masters_to_pin};
 
-/// Who waits for members to be well looks again after this time, whatever happens.
-const LOOK_AGAIN_MS: u64 = 5_000;
+/// How often to plan again while waiting for members to become healthy.
+const RECHECK_MS: u64 = 5_000;
 
-/// Goes on with the change that is under way, or begins the next. Whether the members are being changed from now on.
+/// Continues the current membership change or begins the next one. Returns whether a change is now in
+/// progress.
 pub(crate) fn plan(
     draft: &mut Draft<'_>,
-    standings: &Standings<'_>,
-    hope: &Hope<'_>,
-    survey: &Survey<'_>,
+    node_states: &NodeStates<'_>,
+    progress: &ProgressAnalysis<'_>,
+    readiness: &ClusterReadiness<'_>,
 ) -> bool {
     let desired = draft.desired;
-    let names = desired.renderer.chartered();
-    let unpinned: Vec<_> = names.iter().filter(|name| members::charter(desired, name).is_none()).collect();
+    let names = desired.renderer.components_with_member_list();
+    let unpinned: Vec<_> =
+        names.iter().filter(|name| members::member_list(desired, name).is_none()).collect();
     if !unpinned.is_empty() {
         for name in unpinned {
-            pin_first(draft, standings, name);
+            pin_initial_members(draft, node_states, name);
         }
         return false;
     }
     if names.is_empty() || !desired.state.restores().is_empty() {
         return members::is_changing(desired);
     }
-    let under_way = names.iter().find_map(|name| {
-        let charter = members::charter(desired, name)?;
-        Some((*name, charter, charter.change.as_ref()?))
+    let in_progress = names.iter().find_map(|name| {
+        let member_list = members::member_list(desired, name)?;
+        Some((*name, member_list, member_list.change.as_ref()?))
     });
-    if let Some((name, charter, pending)) = under_way {
-        go_on(draft, standings, name, charter, pending);
-        if !planted!(MembersAtOnce) {
-            return true;
-        }
+    if let Some((name, member_list, pending)) = in_progress {
+        continue_change(draft, node_states, name, member_list, pending);
+        return true;
     }
-    begin(draft, standings, hope, survey)
+    begin(draft, node_states, progress, readiness)
 }
 
-/// Begins the next change, of what is not being changed. Whether there is one.
-fn begin(draft: &mut Draft<'_>, standings: &Standings<'_>, hope: &Hope<'_>, survey: &Survey<'_>) -> bool {
+/// Begins the next change among the components that have none in progress. Returns whether a change begins.
+fn begin(
+    draft: &mut Draft<'_>,
+    node_states: &NodeStates<'_>,
+    progress: &ProgressAnalysis<'_>,
+    readiness: &ClusterReadiness<'_>,
+) -> bool {
     let desired = draft.desired;
-    let still = |name: &&ComponentName| members::charter(desired, name).is_some_and(|c| c.change.is_none());
-    let names = desired.renderer.chartered().into_iter().filter(still).collect();
-    match (Members { draft, standings, hope, survey, names }).next() {
+    let is_unchanging =
+        |name: &&ComponentName| members::member_list(desired, name).is_some_and(|c| c.change.is_none());
+    let names = desired.renderer.components_with_member_list().into_iter().filter(is_unchanging).collect();
+    match (ChangeSelector { draft, node_states, progress, readiness, names }).next() {
         None => {}
-        Some(Next::Begin { component, charter, reason }) => {
-            let begins = !draft.has_given_up(&members::charter_id(component, charter.serial));
-            pin(draft, component, charter, reason);
+        Some(Selection::Begin { component, member_list, reason }) => {
+            let begins =
+                !draft.has_failed_permanently(&members::member_list_step_id(component, member_list.serial));
+            pin(draft, component, member_list, reason);
             return begins;
         }
-        Some(Next::Wait(wait, hope)) => {
-            if hope {
-                draft.wake(draft.now.plus(LOOK_AGAIN_MS));
+        Some(Selection::Wait(wait, progress)) => {
+            if progress {
+                draft.wake(draft.now.plus(RECHECK_MS));
             } else {
-                draft.nobody_joins();
+                draft.stall_membership_waits();
             }
-            draft.wait_in_hope(wait, hope);
+            draft.wait_or_stall(wait, progress);
         }
-        Some(Next::Never(wait, reason)) => draft.fail(wait, reason, Area::Safety),
+        Some(Selection::Impossible(wait, reason)) => draft.fail(wait, reason, FailureArea::Safety),
     }
     false
 }
 
-fn pin(draft: &mut Draft<'_>, component: &ComponentName, charter: Charter, reason: StepReason) {
-    draft.step(Action::Charter { component: component.clone(), charter }, reason);
+fn pin(draft: &mut Draft<'_>, component: &ComponentName, member_list: MemberList, reason: StepReason) {
+    draft.step(Action::SetMembers { component: component.clone(), member_list }, reason);
 }
 
-/// The first members are all masters that are declared.
-fn pin_first(draft: &mut Draft<'_>, standings: &Standings<'_>, name: &ComponentName) {
-    let seat = |address| Seat { address, since: Since::Founding, learning: false };
-    let masters = standings.iter().filter(|(_, s)| s.node.role == Role::Master);
-    let seats = masters.filter_map(|(node, s)| Some(((*node).clone(), seat(s.address?)))).collect();
+/// Records all declared masters as the initial members.
+fn pin_initial_members(draft: &mut Draft<'_>, node_states: &NodeStates<'_>, name: &ComponentName) {
+    let initial_member = |address| Member { address, origin: MemberOrigin::Bootstrap, is_learner: false };
+    let masters = node_states.iter().filter(|(_, s)| s.node.role == Role::Master);
+    let entries =
+        masters.filter_map(|(node, s)| Some(((*node).clone(), initial_member(s.address?)))).collect();
     let serial = members::first_serial(draft.desired, name);
-    let charter = Charter { serial, seats, change: None };
-    pin(draft, name, charter, StepReason::InitialMembers);
+    let member_list = MemberList { serial, members: entries, change: None };
+    pin(draft, name, member_list, StepReason::InitialMembers);
 }
 
-fn go_on(
+fn continue_change(
     draft: &mut Draft<'_>,
-    standings: &Standings<'_>,
+    node_states: &NodeStates<'_>,
     name: &ComponentName,
-    charter: &Charter,
-    pending: &Pending,
+    member_list: &MemberList,
+    pending: &PendingMemberChange,
 ) {
-    let Pending { asked, what, node, .. } = pending;
-    let standing = standings.get(asked);
-    let heard = standing.and_then(|standing| standing.heard);
-    let status = heard.and_then(|heard| heard.status.components.get(name));
-    if status.is_some_and(|status| status.seated == Some(charter.serial)) {
-        return pin(draft, name, charter.done(), StepReason::MemberChangeDone { executor: asked.clone() });
+    let PendingMemberChange { executor, kind: operation, node, .. } = pending;
+    let node_state = node_states.get(executor);
+    let heartbeat = node_state.and_then(|node_state| node_state.heartbeat);
+    let status = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name));
+    if status.is_some_and(|status| status.last_member_operation == Some(member_list.serial)) {
+        return pin(
+            draft,
+            name,
+            member_list.complete_change(),
+            StepReason::MemberChangeDone { executor: executor.clone() },
+        );
     }
-    if let Some(next) = substitute(draft, standings, name, charter, pending) {
+    if let Some(next) = substitute(draft, node_states, name, member_list, pending) {
         let reason = StepReason::MemberChangeSubstituted {
-            executor: asked.clone(),
-            change: *what,
+            executor: executor.clone(),
+            change: *operation,
             node: node.clone(),
             removed: next.node.clone(),
         };
-        return pin(draft, name, charter.asking(next), reason);
+        return pin(draft, name, member_list.begin_change(next), reason);
     }
-    let dead = |seat| members::health(draft, standings, name, asked, seat) == Health::Dead;
-    let lost = standing.is_none_or(|standing| standing.set_aside || standing.address.is_none())
-        || charter.seats.get(asked).is_some_and(dead);
-    // What it was asked for is not in what it went back to.
-    if (lost || heard.is_some_and(|heard| heard.status.fell_back.is_some()))
-        && let Some(other) = stand_in(standings, name, charter, pending)
+    let dead = |entry| members::health(draft, node_states, name, executor, entry) == MemberHealth::Dead;
+    let lost = node_state.is_none_or(|node_state| node_state.failed || node_state.address.is_none())
+        || member_list.members.get(executor).is_some_and(dead);
+    // The manifest that the executor rolled back to does not contain the operation.
+    if (lost || heartbeat.is_some_and(|heartbeat| heartbeat.status.rolled_back.is_some()))
+        && let Some(other) = other_executor(node_states, name, member_list, pending)
     {
-        let reason = StepReason::ExecutorReplaced { former: asked.clone(), executor: other.clone() };
-        return pin(draft, name, charter.asking(Pending { asked: other, ..pending.clone() }), reason);
+        let reason = StepReason::ExecutorReplaced { former: executor.clone(), executor: other.clone() };
+        return pin(
+            draft,
+            name,
+            member_list.begin_change(PendingMemberChange { executor: other, ..pending.clone() }),
+            reason,
+        );
     }
     let note = status.and_then(|status| status.note.clone());
-    let since = members::asked_since(draft, standings.get_key_value(asked), name, charter);
+    let since =
+        members::operation_requested_at(draft, node_states.get_key_value(executor), name, member_list);
     let wait = Wait {
         subject: Subject::Members { component: name.clone() },
         waits_for: WaitReason::MemberChange {
             component: name.clone(),
-            executor: asked.clone(),
-            change: *what,
+            executor: executor.clone(),
+            change: *operation,
             node: node.clone(),
         },
-        last_seen: note.unwrap_or_else(|| "it was asked for it".to_owned()),
+        last_seen: note.unwrap_or_else(|| "the operation was requested".to_owned()),
         since,
-        node: Some(asked.clone()),
+        node: Some(executor.clone()),
     };
-    if draft.overdue(since, draft.desired.limits.settle_seconds) {
-        let unhealthy = charter.voters().find_map(|(node, seat)| {
-            match members::health(draft, standings, name, node, seat) {
-                Health::Unwell(why) => Some(why),
-                Health::Well | Health::Dead => None,
+    if draft.overdue(since, draft.desired.limits.ready_seconds) {
+        let unhealthy = member_list.voters().find_map(|(node, entry)| {
+            match members::health(draft, node_states, name, node, entry) {
+                MemberHealth::Unhealthy(why) => Some(why),
+                MemberHealth::Healthy | MemberHealth::Dead => None,
             }
         });
         let reason = FailureReason::MemberChangeTimeout {
@@ -156,99 +174,120 @@ fn go_on(
             last_seen: wait.last_seen.clone(),
             unhealthy,
         };
-        return draft.fail(wait, reason, Area::Platform);
+        return draft.fail(wait, reason, FailureArea::Platform);
     }
     draft.wait(wait);
 }
 
-/// Another member that can be asked.
-fn stand_in(
-    standings: &Standings<'_>,
+/// Another member that can execute the pending operation.
+fn other_executor(
+    node_states: &NodeStates<'_>,
     name: &ComponentName,
-    charter: &Charter,
-    pending: &Pending,
+    member_list: &MemberList,
+    pending: &PendingMemberChange,
 ) -> Option<NodeName> {
-    let able = |node: &NodeName| {
-        let there = |standing: &&Standing<'_>| !standing.set_aside && standing.address.is_some();
-        let standing = standings.get(node).filter(there).filter(|standing| can_be_asked(standing));
-        standing.is_some_and(|standing| members::is_healthy(standing.heard, name))
+    let is_eligible = |node: &NodeName| {
+        let is_present = |node_state: &&NodeState<'_>| !node_state.failed && node_state.address.is_some();
+        let node_state =
+            node_states.get(node).filter(is_present).filter(|node_state| can_execute(node_state));
+        node_state.is_some_and(|node_state| members::is_healthy(node_state.heartbeat, name))
     };
-    let others = charter.voters().map(|(node, _)| node);
-    others.filter(|node| **node != pending.asked && **node != pending.node).find(|node| able(node)).cloned()
+    let others = member_list.voters().map(|(node, _)| node);
+    others
+        .filter(|node| **node != pending.executor && **node != pending.node)
+        .find(|node| is_eligible(node))
+        .cloned()
 }
 
 /// The member removal that replaces `pending` when missing members make that change impossible.
 ///
-/// A quorum store adds no member while another one is disconnected, and removes no member that its majority depends on. So an
-/// addition or promotion becomes the removal of the same node, and a removal becomes the removal of a missing member. The same
-/// member executes it, and only when no other member may still act on an earlier order, so two orders never run at once.
+/// A quorum store adds no member while another one is disconnected, and removes no member that its majority
+/// depends on. So an addition or promotion becomes the removal of the same node, and a removal becomes the
+/// removal of a missing member. The same member executes it, and only when no other member may still act on
+/// an earlier operation, so two operations never run at once.
 fn substitute(
     draft: &Draft<'_>,
-    standings: &Standings<'_>,
+    node_states: &NodeStates<'_>,
     name: &ComponentName,
-    charter: &Charter,
-    pending: &Pending,
-) -> Option<Pending> {
-    let health = |(node, seat): (&NodeName, &Seat)| members::health(draft, standings, name, node, seat);
-    let others: Vec<_> = charter.voters().filter(|(node, _)| **node != pending.node).collect();
-    // Of one that is to go as well and is silent, nothing may ever be heard again.
-    let silent = |node: &NodeName| {
-        !members::stays(draft.desired, node) && members::heard(draft, standings, node).is_none()
+    member_list: &MemberList,
+    pending: &PendingMemberChange,
+) -> Option<PendingMemberChange> {
+    let health = |(node, entry): (&NodeName, &Member)| members::health(draft, node_states, name, node, entry);
+    let others: Vec<_> = member_list.voters().filter(|(node, _)| **node != pending.node).collect();
+    // An unreachable member that is also due for removal may never report again.
+    let is_unreachable = |node: &NodeName| {
+        !members::remains_master(draft.desired, node)
+            && members::recent_heartbeat(draft, node_states, node).is_none()
     };
-    let missed = others.iter().filter(|other| health(**other) == Health::Dead || silent(other.0));
-    let missed: Vec<_> = missed.collect();
-    if missed.iter().any(|(node, _)| **node == pending.asked) {
-        // Another one is asked for the same first.
+    let missing =
+        others.iter().filter(|other| health(**other) == MemberHealth::Dead || is_unreachable(other.0));
+    let missing: Vec<_> = missing.collect();
+    if missing.iter().any(|(node, _)| **node == pending.executor) {
+        // First the same operation is reassigned to another executor.
         return None;
     }
-    let own = charter.seats.get_key_value(&pending.node).map(|seat| (seat.1.learning, health(seat)));
+    let own =
+        member_list.members.get_key_value(&pending.node).map(|entry| (entry.1.is_learner, health(entry)));
     let itself = (pending.node.clone(), pending.address);
-    let (node, address) = match (pending.what, own) {
-        (MemberChange::Admit, _) if !missed.is_empty() => itself,
-        (MemberChange::Promote, Some((_, Health::Dead))) => itself,
-        (MemberChange::Promote, Some((_, Health::Unwell(_))))
-            if !members::stays(draft.desired, &pending.node) =>
+    let (node, address) = match (pending.kind, own) {
+        (MemberChange::Add, _) if !missing.is_empty() => itself,
+        (MemberChange::Promote, Some((_, MemberHealth::Dead))) => itself,
+        (MemberChange::Promote, Some((_, MemberHealth::Unhealthy(_))))
+            if !members::remains_master(draft.desired, &pending.node) =>
         {
             itself
         }
-        // Without it there is no majority that could expel another one.
-        (MemberChange::Expel, _) if silent(&pending.node) => return None,
-        (MemberChange::Expel, Some((false, Health::Well | Health::Unwell(_)))) => {
-            let there = others.len() - missed.len();
-            let (allowed, able) = (there > others.len() / 2, (there + 1) * 2 > others.len() + 1);
-            let (node, seat) = missed.first().filter(|_| !allowed && able)?;
-            ((*node).clone(), seat.address)
+        // Without this member, no majority remains to remove another one.
+        (MemberChange::Remove, _) if is_unreachable(&pending.node) => return None,
+        (MemberChange::Remove, Some((false, MemberHealth::Healthy | MemberHealth::Unhealthy(_)))) => {
+            let present = others.len() - missing.len();
+            let (allowed, able) = (present > others.len() / 2, (present + 1) * 2 > others.len() + 1);
+            let (node, entry) = missing.first().filter(|_| !allowed && able)?;
+            ((*node).clone(), entry.address)
         }
         _ => return None,
     };
-    let may_still = |member: &(&NodeName, &Seat)| {
-        let seen = draft.observed.nodes.get(member.0);
-        *member.0 != pending.asked
-            && health(*member) != Health::Dead
-            && !seen.is_some_and(|s| is_idle(s, name))
+    let may_still_act = |member: &(&NodeName, &Member)| {
+        let observation = draft.observed.nodes.get(member.0);
+        *member.0 != pending.executor
+            && health(*member) != MemberHealth::Dead
+            && !observation.is_some_and(|s| is_idle(s, name))
     };
-    let only_asked = !charter.voters().any(|member| may_still(&member));
-    only_asked.then(|| Pending { asked: pending.asked.clone(), what: MemberChange::Expel, node, address })
+    let only_executor = !member_list.voters().any(|member| may_still_act(&member));
+    only_executor.then(|| PendingMemberChange {
+        executor: pending.executor.clone(),
+        kind: MemberChange::Remove,
+        node,
+        address,
+    })
 }
 
-/// Whether a node runs its newest manifest, and that asks it for nothing about the members of `name` that it has not done. What
-/// it was asked for is not in what it went back to.
-fn is_idle(seen: &NodeSeen, name: &ComponentName) -> bool {
-    let (Some(heard), Some(manifest)) = (&seen.heard, &seen.manifest) else { return false };
-    if heard.status.fell_back.as_ref().is_some_and(|fall| fall.generation >= manifest.generation) {
+/// Whether the node runs its newest manifest and has no unfinished member operation for `name`. A node that
+/// rolled back is idle, because its old manifest does not contain the operation.
+fn is_idle(observation: &ObservedNode, name: &ComponentName) -> bool {
+    let (Some(heartbeat), Some(manifest)) = (&observation.heartbeat, &observation.manifest) else {
+        return false;
+    };
+    if heartbeat
+        .status
+        .rolled_back
+        .as_ref()
+        .is_some_and(|rollback| rollback.generation >= manifest.generation)
+    {
         return true;
     }
-    let done = heard.status.components.get(name).and_then(|status| status.seated);
-    let order = manifest.orders.get(name);
-    heard.status.content.as_ref() == Some(&manifest.content)
-        && seen.awaited().is_none()
-        && order.is_none_or(|order| done == Some(order.serial))
+    let done = heartbeat.status.components.get(name).and_then(|status| status.last_member_operation);
+    let requested = manifest.member_operations.get(name);
+    heartbeat.status.content.as_ref() == Some(&manifest.content)
+        && observation.pending_manifest().is_none()
+        && requested.is_none_or(|requested| done == Some(requested.serial))
 }
 
-/// Whether a master would do what it is asked for beside what it runs: it has not just gone back from a change, and it is known
-/// what it runs.
-fn can_be_asked(standing: &Standing<'_>) -> bool {
-    let unknown =
-        standing.seen.and_then(|seen| seen.manifest.as_ref()).is_some_and(|m| m.is_for_no_machine());
-    standing.heard.is_some_and(|heard| heard.status.fell_back.is_none()) && !unknown
+/// Whether a master can execute a member operation: it has not just rolled back, and its manifest is known.
+fn can_execute(node_state: &NodeState<'_>) -> bool {
+    let unknown = node_state
+        .observed
+        .and_then(|observation| observation.manifest.as_ref())
+        .is_some_and(|m| m.is_placeholder());
+    node_state.heartbeat.is_some_and(|heartbeat| heartbeat.status.rolled_back.is_none()) && !unknown
 }

@@ -1,305 +1,344 @@
 //! Selects the next membership change, or the condition that it has to wait for.
 
-use castrum_model::membership::{Charter, MemberChange, Pending, Seat};
+use castrum_model::membership::{Member, MemberChange, MemberList, PendingMemberChange};
 use castrum_model::names::{ComponentName, NodeName, Role};
-use castrum_model::planted;
 
-use super::can_be_asked;
-use crate::cluster::members::{self, Health};
-use crate::cluster::nodes::{Held, Standing, Standings, is_giving_or_changing};
-use crate::cluster::readiness::{Survey, waits_for_others};
+use super::can_execute;
+use crate::cluster::members::{self, MemberHealth};
+use crate::cluster::nodes::{NodeState, NodeStates, ReachableNode, is_updating};
+use crate::cluster::readiness::{ClusterReadiness, dependency_wait_reason};
 use crate::desired::DesiredNode;
 use crate::draft::{Draft, Wait};
 use crate::infra::resources;
 use crate::plan::{FailureReason, MemberCondition, StepReason, Subject, WaitReason};
-use crate::safety::progress::Hope;
+use crate::safety::progress::ProgressAnalysis;
 
-/// What is looked at.
-pub(super) struct Members<'n, 'a> {
+/// The inputs for selecting the next membership change.
+pub(super) struct ChangeSelector<'n, 'a> {
     pub(super) draft: &'n Draft<'a>,
-    pub(super) standings: &'n Standings<'a>,
-    pub(super) hope: &'n Hope<'n>,
-    pub(super) survey: &'n Survey<'n>,
-    /// What has members that can be changed, in boot order.
+    pub(super) node_states: &'n NodeStates<'a>,
+    pub(super) progress: &'n ProgressAnalysis<'n>,
+    pub(super) readiness: &'n ClusterReadiness<'n>,
+    /// The components with changeable membership, in boot order.
     pub(super) names: Vec<&'a ComponentName>,
 }
 
-/// What is to be done about members.
-pub(super) enum Next<'a> {
+/// The next membership action.
+pub(super) enum Selection<'a> {
     /// A change begins.
-    Begin { component: &'a ComponentName, charter: Charter, reason: StepReason },
-    /// One has to wait, and whether that may end in this run.
+    Begin { component: &'a ComponentName, member_list: MemberList, reason: StepReason },
+    /// A change must wait. The flag says whether the wait can end in this run.
     Wait(Wait, bool),
-    /// One cannot be made, and somebody has to look.
-    Never(Wait, FailureReason),
+    /// A change is impossible until an operator intervenes.
+    Impossible(Wait, FailureReason),
 }
 
-/// A change that is wanted.
-struct Wanted<'a> {
+/// A required membership change.
+struct RequiredChange<'a> {
     component: &'a ComponentName,
-    what: MemberChange,
+    operation: MemberChange,
     node: NodeName,
-    seat: Seat,
+    entry: Member,
 }
 
-impl<'a> Members<'_, 'a> {
-    pub(super) fn next(&self) -> Option<Next<'a>> {
-        // Where nobody is left, each of them is told of by itself, and none could let others in.
-        if self.seats().all(|(name, node, seat)| self.health(name, node, seat) == Health::Dead) {
+impl<'a> ChangeSelector<'_, 'a> {
+    pub(super) fn next(&self) -> Option<Selection<'a>> {
+        // If all members are dead, none can add others. Each one is reported separately.
+        if self.all_members().all(|(name, node, entry)| self.health(name, node, entry) == MemberHealth::Dead)
+        {
             return None;
         }
-        if let Some(dead) = self.dead().filter(|_| !planted!(DeadLast) || self.admission().is_none()) {
-            return Some(self.bury(&dead));
+        if let Some(dead) = self.dead_member_removal() {
+            return Some(self.remove_unhealthy(&dead));
         }
-        let comes = || self.promotion().or_else(|| self.admission());
-        let lost = || self.farewell(true);
-        let wanted = self.stranded().or_else(lost).or_else(comes).or_else(|| self.farewell(false))?;
-        if let Some(next) = self.unready(&wanted) {
+        let growth = || self.promotion().or_else(|| self.addition());
+        let lost = || self.removal(true);
+        let change = self.learner_removal().or_else(lost).or_else(growth).or_else(|| self.removal(false))?;
+        if let Some(next) = self.blocker(&change) {
             return Some(next);
         }
-        Some(if self.is_ill(&wanted) { self.bury(&wanted) } else { self.begin(&wanted) })
-    }
-
-    fn seats(&self) -> impl Iterator<Item = (&'a ComponentName, &'a NodeName, &'a Seat)> {
-        let desired = self.draft.desired;
-        let charters =
-            self.names.iter().filter_map(move |name| Some((*name, members::charter(desired, name)?)));
-        charters.flat_map(|(name, charter)| charter.seats.iter().map(move |(node, seat)| (name, node, seat)))
-    }
-
-    fn health(&self, component: &ComponentName, node: &NodeName, seat: &Seat) -> Health {
-        members::health(self.draft, self.standings, component, node, seat)
-    }
-
-    fn dead(&self) -> Option<Wanted<'a>> {
-        let (component, node, seat) =
-            self.seats().find(|(name, node, seat)| self.health(name, node, seat) == Health::Dead)?;
-        let (what, node, seat) = (MemberChange::Expel, node.clone(), seat.clone());
-        Some(Wanted { component, what, node, seat })
-    }
-
-    /// Whether somebody goes who is not well: then it is no use to ask what holds only with it.
-    fn is_ill(&self, wanted: &Wanted<'a>) -> bool {
-        wanted.what == MemberChange::Expel
-            && self.health(wanted.component, &wanted.node, &wanted.seat) != Health::Well
-    }
-
-    /// Expels a member that is dead or not well, as long as the others are a majority.
-    fn bury(&self, wanted: &Wanted<'a>) -> Next<'a> {
-        let charter = &self.draft.desired.state.members()[wanted.component];
-        let well =
-            |(node, seat): &(&NodeName, &Seat)| self.health(wanted.component, node, seat) == Health::Well;
-        let (there, all) = (charter.voters().filter(well).count(), charter.voters().count());
-        if there <= all / 2 {
-            let machine_gone = self.health(wanted.component, &wanted.node, &wanted.seat) == Health::Dead;
-            let reason = FailureReason::NoMajority {
-                node: wanted.node.clone(),
-                machine_gone,
-                healthy: there,
-                total: all,
-            };
-            let wait = self.wait(wanted, MemberCondition::Majority, reason.to_string());
-            let gone = charter
-                .seats
-                .iter()
-                .filter(|(node, seat)| self.health(wanted.component, node, seat) == Health::Dead);
-            // Those that are not well may be again, unless they are set aside; those that are gone will not.
-            let may_be = |(node, seat): (&NodeName, &Seat)| {
-                let unwell = matches!(self.health(wanted.component, node, seat), Health::Unwell(_));
-                unwell && !self.hope.is_stuck(node) && self.may_come(node)
-            };
-            let hope = charter.voters().any(may_be);
-            return if gone.count() * 2 >= all { Next::Never(wait, reason) } else { Next::Wait(wait, hope) };
-        }
-        self.begin(wanted)
-    }
-
-    /// Who was let in without a vote and is not to be a member any more: it may never learn enough to have one.
-    fn stranded(&self) -> Option<Wanted<'a>> {
-        let goes = |node: &NodeName| !members::stays(self.draft.desired, node);
-        let (component, node, seat) = self.seats().find(|(_, node, seat)| seat.learning && goes(node))?;
-        let (what, node, seat) = (MemberChange::Expel, node.clone(), seat.clone());
-        Some(Wanted { component, what, node, seat })
-    }
-
-    /// Who learns has a vote next.
-    fn promotion(&self) -> Option<Wanted<'a>> {
-        let (component, node, seat) = self.seats().find(|(_, _, seat)| seat.learning)?;
-        let (what, node, seat) = (MemberChange::Promote, node.clone(), seat.clone());
-        Some(Wanted { component, what, node, seat })
-    }
-
-    /// A declared master that is no member, and could be now.
-    fn admission(&self) -> Option<Wanted<'a>> {
-        let desired = self.draft.desired;
-        let comes = |s: &Standing<'_>| {
-            s.node.role == Role::Master && !s.set_aside && !desired.is_replaced(&s.node.machine)
-        };
-        let masters = || self.standings.iter().filter(|(_, s)| comes(s));
-        self.names.iter().find_map(|component| {
-            let charter = members::charter(self.draft.desired, component)?;
-            masters().filter(|(node, _)| !charter.seats.contains_key(**node)).find_map(|(name, standing)| {
-                let held = Held { name, standing, heard: standing.heard? };
-                let (address, learning) = (standing.address?, true);
-                let ready = waits_for_others(self.draft, self.survey, &held, component).is_none();
-                let seat = Seat { address, since: castrum_model::membership::Since::Admission, learning };
-                let (what, node) = (MemberChange::Admit, (*name).clone());
-                ready.then_some(Wanted { component, what, node, seat })
-            })
+        Some(if self.removes_unhealthy_member(&change) {
+            self.remove_unhealthy(&change)
+        } else {
+            self.begin(&change)
         })
     }
 
-    /// A member that is not declared any more, or whose machine is to go, once all others that are declared are members. Of
-    /// those whose machine is to go, one at a time: the next when that one has come back. Whoever is lost would hold up those that
-    /// come, and goes before them, as many as there are.
-    fn farewell(&self, only_lost: bool) -> Option<Wanted<'a>> {
+    fn all_members(&self) -> impl Iterator<Item = (&'a ComponentName, &'a NodeName, &'a Member)> {
+        let desired = self.draft.desired;
+        let member_lists =
+            self.names.iter().filter_map(move |name| Some((*name, members::member_list(desired, name)?)));
+        member_lists.flat_map(|(name, member_list)| {
+            member_list.members.iter().map(move |(node, entry)| (name, node, entry))
+        })
+    }
+
+    fn health(&self, component: &ComponentName, node: &NodeName, entry: &Member) -> MemberHealth {
+        members::health(self.draft, self.node_states, component, node, entry)
+    }
+
+    fn dead_member_removal(&self) -> Option<RequiredChange<'a>> {
+        let (component, node, entry) = self
+            .all_members()
+            .find(|(name, node, entry)| self.health(name, node, entry) == MemberHealth::Dead)?;
+        let (operation, node, entry) = (MemberChange::Remove, node.clone(), entry.clone());
+        Some(RequiredChange { component, operation, node, entry })
+    }
+
+    /// Whether the change removes an unhealthy member. Upgrade gates cannot pass then, so they are skipped.
+    fn removes_unhealthy_member(&self, change: &RequiredChange<'a>) -> bool {
+        change.operation == MemberChange::Remove
+            && self.health(change.component, &change.node, &change.entry) != MemberHealth::Healthy
+    }
+
+    /// Removes a dead or unhealthy member, provided that a majority is healthy.
+    fn remove_unhealthy(&self, change: &RequiredChange<'a>) -> Selection<'a> {
+        let member_list = &self.draft.desired.state.members()[change.component];
+        let is_healthy = |(node, entry): &(&NodeName, &Member)| {
+            self.health(change.component, node, entry) == MemberHealth::Healthy
+        };
+        let (healthy, all) = (member_list.voters().filter(is_healthy).count(), member_list.voters().count());
+        if healthy <= all / 2 {
+            let machine_gone =
+                self.health(change.component, &change.node, &change.entry) == MemberHealth::Dead;
+            let reason =
+                FailureReason::NoMajority { node: change.node.clone(), machine_gone, healthy, total: all };
+            let wait = self.wait(change, MemberCondition::Majority, reason.to_string());
+            let gone = member_list
+                .members
+                .iter()
+                .filter(|(node, entry)| self.health(change.component, node, entry) == MemberHealth::Dead);
+            // Unhealthy members may recover unless they are stalled. Dead members cannot.
+            let may_recover = |(node, entry): (&NodeName, &Member)| {
+                let unhealthy =
+                    matches!(self.health(change.component, node, entry), MemberHealth::Unhealthy(_));
+                unhealthy && !self.progress.is_stuck(node) && self.may_report(node)
+            };
+            let can_progress = member_list.voters().any(may_recover);
+            return if gone.count() * 2 >= all {
+                Selection::Impossible(wait, reason)
+            } else {
+                Selection::Wait(wait, can_progress)
+            };
+        }
+        self.begin(change)
+    }
+
+    /// The removal of a learner that should no longer be a member. It may never catch up enough to be
+    /// promoted.
+    fn learner_removal(&self) -> Option<RequiredChange<'a>> {
+        let is_leaving = |node: &NodeName| !members::remains_master(self.draft.desired, node);
+        let (component, node, entry) =
+            self.all_members().find(|(_, node, entry)| entry.is_learner && is_leaving(node))?;
+        let (operation, node, entry) = (MemberChange::Remove, node.clone(), entry.clone());
+        Some(RequiredChange { component, operation, node, entry })
+    }
+
+    /// The promotion of a learner to a voting member.
+    fn promotion(&self) -> Option<RequiredChange<'a>> {
+        let (component, node, entry) = self.all_members().find(|(_, _, entry)| entry.is_learner)?;
+        let (operation, node, entry) = (MemberChange::Promote, node.clone(), entry.clone());
+        Some(RequiredChange { component, operation, node, entry })
+    }
+
+    /// The addition of a declared master that is ready to become a member.
+    fn addition(&self) -> Option<RequiredChange<'a>> {
+        let desired = self.draft.desired;
+        let is_joining = |s: &NodeState<'_>| {
+            s.node.role == Role::Master && !s.failed && !desired.is_replaced(&s.node.machine)
+        };
+        let masters = || self.node_states.iter().filter(|(_, s)| is_joining(s));
+        self.names.iter().find_map(|component| {
+            let member_list = members::member_list(self.draft.desired, component)?;
+            masters().filter(|(node, _)| !member_list.members.contains_key(**node)).find_map(
+                |(name, node_state)| {
+                    let live = ReachableNode { name, node_state, heartbeat: node_state.heartbeat? };
+                    let (address, learning) = (node_state.address?, true);
+                    let ready =
+                        dependency_wait_reason(self.draft, self.readiness, &live, component).is_none();
+                    let entry = Member {
+                        address,
+                        origin: castrum_model::membership::MemberOrigin::Added,
+                        is_learner: learning,
+                    };
+                    let (operation, node) = (MemberChange::Add, (*name).clone());
+                    ready.then_some(RequiredChange { component, operation, node, entry })
+                },
+            )
+        })
+    }
+
+    /// The removal of a member that is undeclared or marked for replacement, once all other declared masters
+    /// are members. Replacements run one at a time. With `only_lost`, selects lost members without waiting,
+    /// because they would block additions.
+    fn removal(&self, only_lost: bool) -> Option<RequiredChange<'a>> {
         let desired = self.draft.desired;
         let masters = || desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-        let mut missing = masters().filter(|(name, node)| !members::is_counted(desired, name, node));
-        // The one that is furthest: who is a member of nothing any more is about to come back.
+        let mut missing = masters().filter(|(name, node)| !members::is_listed_to_peers(desired, name, node));
+        // Continue with the replacement that is furthest along: a node that has left all member lists is
+        // about to be re-created.
         let replaced = missing.clone().filter(|(_, node)| desired.is_replaced(&node.machine));
-        let begun = replaced.min_by_key(|(name, _)| !members::is_outside(desired, name));
-        // Of several that come back on other machines, none can before it has gone from all.
+        let begun = replaced.min_by_key(|(name, _)| !members::is_non_member(desired, name));
+        // Ignore masters that are being replaced, since they cannot rejoin until they have left every
+        // component.
         let complete = !missing.any(|(_, node)| !desired.is_replaced(&node.machine));
         if !(complete || only_lost) {
             return None;
         }
-        let goes = |name: &NodeName| match desired.nodes.get(name) {
-            _ if only_lost => self.is_to_go(name),
+        let is_leaving = |name: &NodeName| match desired.nodes.get(name) {
+            _ if only_lost => self.is_due_for_removal(name),
             Some(node) if node.role == Role::Master => {
                 desired.is_replaced(&node.machine) && begun.is_none_or(|(begun, _)| begun == name)
             }
             _ => true,
         };
-        // What stands on something is left before that is.
+        // Leave dependent components before their dependencies.
         self.names.iter().rev().find_map(|component| {
-            let charter = members::charter(desired, component)?;
-            // Who is not well goes first: the others are to be well meanwhile.
-            let ill =
-                |(node, seat): &(&'a NodeName, &'a Seat)| self.health(component, node, seat) != Health::Well;
-            let lost = |it: &(&'a NodeName, &'a Seat)| self.is_lost(it.0) && ill(it);
-            let mut those = charter.seats.iter().filter(|it| goes(it.0) && (!only_lost || lost(it)));
-            let (node, seat) = those.clone().find(ill).or_else(|| those.next_back())?;
-            let (what, node, seat) = (MemberChange::Expel, node.clone(), seat.clone());
-            Some(Wanted { component, what, node, seat })
+            let member_list = members::member_list(desired, component)?;
+            // Remove unhealthy members first, because the others must be healthy during a removal.
+            let is_unhealthy = |(node, entry): &(&'a NodeName, &'a Member)| {
+                self.health(component, node, entry) != MemberHealth::Healthy
+            };
+            let lost = |it: &(&'a NodeName, &'a Member)| self.is_lost(it.0) && is_unhealthy(it);
+            let mut candidates =
+                member_list.members.iter().filter(|it| is_leaving(it.0) && (!only_lost || lost(it)));
+            let (node, entry) = candidates.clone().find(is_unhealthy).or_else(|| candidates.next_back())?;
+            let (operation, node, entry) = (MemberChange::Remove, node.clone(), entry.clone());
+            Some(RequiredChange { component, operation, node, entry })
         })
     }
 
-    /// What a change has to wait for; `None` if it may begin.
-    fn unready(&self, wanted: &Wanted<'a>) -> Option<Next<'a>> {
-        if wanted.what == MemberChange::Expel
-            && let Some((wait, hope)) = resources::replacement_blocker(self.draft, &wanted.node)
+    /// The wait before `change` can begin, or `None` if it can begin now.
+    fn blocker(&self, change: &RequiredChange<'a>) -> Option<Selection<'a>> {
+        if change.operation == MemberChange::Remove
+            && let Some((wait, can_progress)) = resources::replacement_blocker(self.draft, &change.node)
         {
-            return Some(Next::Wait(wait, hope));
+            return Some(Selection::Wait(wait, can_progress));
         }
-        // Those that are lost and to go as well would hold up each other.
-        let lost = self.is_ill(wanted) && self.is_lost(&wanted.node);
-        let goes = |node: &NodeName| {
-            *node == wanted.node && (wanted.what == MemberChange::Expel || planted!(VoteEarly))
-                || lost && self.is_lost(node) && self.is_to_go(node)
+        // Lost members that are all due for removal must not block each other.
+        let lost = self.removes_unhealthy_member(change) && self.is_lost(&change.node);
+        let is_leaving = |node: &NodeName| {
+            *node == change.node && change.operation == MemberChange::Remove
+                || lost && self.is_lost(node) && self.is_due_for_removal(node)
         };
-        // What stands on that which it is admitted to cannot be well before.
+        // A component that depends on the one being joined cannot be healthy on the node yet.
         let renderer = &self.draft.desired.renderer;
-        let lacks = |member: &ComponentName, node: &NodeName| {
-            let admits = wanted.what == MemberChange::Admit && *node == wanted.node;
-            admits && renderer.requires(member).contains(wanted.component)
+        let is_expected_unhealthy = |member: &ComponentName, node: &NodeName| {
+            let admits = change.operation == MemberChange::Add && *node == change.node;
+            admits && renderer.requires(member).contains(change.component)
         };
-        let mut others = self.seats().filter(|(member, node, _)| !goes(node) && !lacks(member, node));
-        let unwell = others.find_map(|(name, node, seat)| match self.health(name, node, seat) {
-            Health::Unwell(why) => Some((node, why)),
-            Health::Well | Health::Dead => None,
+        let mut others = self
+            .all_members()
+            .filter(|(member, node, _)| !is_leaving(node) && !is_expected_unhealthy(member, node));
+        let unhealthy = others.find_map(|(name, node, entry)| match self.health(name, node, entry) {
+            MemberHealth::Unhealthy(why) => Some((node, why)),
+            MemberHealth::Healthy | MemberHealth::Dead => None,
         });
-        if let Some((node, why)) = unwell {
-            // Of one that is not declared, and is not heard, nothing may ever be heard.
-            let hidden = !self.draft.observed.blind.is_empty();
-            let hope = !hidden && !self.hope.is_stuck(node) && self.may_come(node);
-            let wait = self.wait(wanted, MemberCondition::OtherMembers, why);
-            return Some(Next::Wait(wait, hope));
+        if let Some((node, why)) = unhealthy {
+            // An undeclared, unreachable node may never report again.
+            let hidden = !self.draft.observed.unobserved.is_empty();
+            let can_progress = !hidden && !self.progress.is_stuck(node) && self.may_report(node);
+            let wait = self.wait(change, MemberCondition::OtherMembers, why);
+            return Some(Selection::Wait(wait, can_progress));
         }
         if let Some(node) =
-            self.standings.iter().find(|(_, s)| s.node.role == Role::Master && is_giving_or_changing(s))
+            self.node_states.iter().find(|(_, s)| s.node.role == Role::Master && is_updating(s))
         {
-            let seen = format!("{} has not taken up what it was given", node.0);
-            return Some(Next::Wait(self.wait(wanted, MemberCondition::MasterRollout, seen), true));
+            let detail = format!("{} has not applied its latest manifest", node.0);
+            return Some(Selection::Wait(self.wait(change, MemberCondition::MasterRollout, detail), true));
         }
-        self.replication(wanted)
+        self.upgrade_gate_wait(change)
     }
 
-    /// Whether a node is not to be a member on the machine that it has: also one that stays only until others have come.
-    fn is_to_go(&self, node: &NodeName) -> bool {
+    /// Whether the node must stop being a member on its current machine. This includes masters that only stay
+    /// until new ones have joined.
+    fn is_due_for_removal(&self, node: &NodeName) -> bool {
         let desired = self.draft.desired;
-        let only_stays = |node: &DesiredNode| !desired.resources.contains_key(&node.machine);
-        !members::stays(desired, node) || desired.nodes.get(node).is_some_and(only_stays)
+        let is_undeclared = |node: &DesiredNode| !desired.resources.contains_key(&node.machine);
+        !members::remains_master(desired, node) || desired.nodes.get(node).is_some_and(is_undeclared)
     }
 
-    /// Whether a node will not become well in this run.
+    /// Whether the node cannot become healthy in this run.
     fn is_lost(&self, node: &NodeName) -> bool {
-        self.hope.is_stuck(node) || !self.may_come(node)
+        self.progress.is_stuck(node) || !self.may_report(node)
     }
 
-    /// Whether a word of a node may still come in this run: its machine is declared, so that it is switched on, or it has not been
-    /// listened to for long.
-    fn may_come(&self, node: &NodeName) -> bool {
+    /// Whether the node may still send a heartbeat in this run: its machine is declared and will be powered
+    /// on, or the heartbeat timeout has not passed yet.
+    fn may_report(&self, node: &NodeName) -> bool {
         let (observed, declared) = (self.draft.observed, &self.draft.desired.resources);
-        let is_declared = |standing: &Standing<'_>| declared.contains_key(&standing.node.machine);
-        let patience = u64::from(self.draft.desired.limits.silence_seconds) * 1000;
-        let listens = observed.listening_since.is_none_or(|since| self.draft.now.since(since) < patience);
-        let heard = observed.nodes.get(node).and_then(|seen| seen.heard.as_ref());
-        let recent = heard.is_some_and(|heard| self.draft.now.since(heard.at) < patience);
-        self.standings.get(node).is_some_and(is_declared) || listens || recent
+        let is_declared = |node_state: &NodeState<'_>| declared.contains_key(&node_state.node.machine);
+        let timeout_ms = u64::from(self.draft.desired.limits.heartbeat_seconds) * 1000;
+        let listens = observed.listening_since.is_none_or(|since| self.draft.now.since(since) < timeout_ms);
+        let heartbeat = observed.nodes.get(node).and_then(|observation| observation.heartbeat.as_ref());
+        let recent = heartbeat.is_some_and(|heartbeat| self.draft.now.since(heartbeat.at) < timeout_ms);
+        self.node_states.get(node).is_some_and(is_declared) || listens || recent
     }
 
-    /// The checks for changes of what the member is of, on those with a vote.
-    fn replication(&self, wanted: &Wanted<'a>) -> Option<Next<'a>> {
-        if self.is_ill(wanted) {
+    /// The wait for the component's upgrade gates on its voting members, if any is unmet.
+    fn upgrade_gate_wait(&self, change: &RequiredChange<'a>) -> Option<Selection<'a>> {
+        if self.removes_unhealthy_member(change) {
             return None;
         }
-        let lacks = members::unreplicated(self.draft, self.standings, wanted.component, Some(&wanted.node))?;
-        let over = u64::from(self.draft.desired.limits.settle_seconds) * 1000;
-        let hope = lacks.since.plus(over) > self.draft.now;
-        Some(Next::Wait(
-            self.wait(wanted, MemberCondition::UpgradeGate { gate: lacks.gate }, lacks.seen),
-            hope,
+        let unmet =
+            members::unmet_upgrade_gate(self.draft, self.node_states, change.component, Some(&change.node))?;
+        let timeout_ms = u64::from(self.draft.desired.limits.ready_seconds) * 1000;
+        let can_progress = unmet.since.plus(timeout_ms) > self.draft.now;
+        Some(Selection::Wait(
+            self.wait(change, MemberCondition::UpgradeGate { gate: unmet.gate }, unmet.detail),
+            can_progress,
         ))
     }
 
-    /// Begins the change: one member is asked, or none where the node sees to it itself.
-    fn begin(&self, wanted: &Wanted<'a>) -> Next<'a> {
-        let &Wanted { component, what, ref node, ref seat } = wanted;
-        let charter = &self.draft.desired.state.members()[component];
-        if !self.draft.desired.renderer.is_asked_for(component, what) {
+    /// Begins the change. One member executes it, unless the new node joins by itself.
+    fn begin(&self, change: &RequiredChange<'a>) -> Selection<'a> {
+        let &RequiredChange { component, operation, ref node, ref entry } = change;
+        let member_list = &self.draft.desired.state.members()[component];
+        if !self.draft.desired.renderer.has_member_script(component, operation) {
             let reason = StepReason::MemberJoins { node: node.clone() };
-            return Next::Begin { component, charter: charter.seating(node.clone(), seat.address), reason };
+            return Selection::Begin {
+                component,
+                member_list: member_list.with_member(node.clone(), entry.address),
+                reason,
+            };
         }
-        let Some(asked) = self.asked(wanted) else {
-            let seen = format!("nobody can be asked to {} {node}", what.as_str());
-            return Next::Wait(self.wait(wanted, MemberCondition::Executor, seen), false);
+        let Some(executor) = self.choose_executor(change) else {
+            let detail = format!("no member is available to {} {node}", operation.as_str());
+            return Selection::Wait(self.wait(change, MemberCondition::Executor, detail), false);
         };
-        let reason =
-            StepReason::MemberChangeRequested { executor: asked.clone(), change: what, node: node.clone() };
-        let (node, address) = (node.clone(), seat.address);
-        let charter = charter.asking(Pending { asked, what, node, address });
-        Next::Begin { component, charter, reason }
+        let reason = StepReason::MemberChangeRequested {
+            executor: executor.clone(),
+            change: operation,
+            node: node.clone(),
+        };
+        let (node, address) = (node.clone(), entry.address);
+        let member_list =
+            member_list.begin_change(PendingMemberChange { executor, kind: operation, node, address });
+        Selection::Begin { component, member_list, reason }
     }
 
-    /// The member that is asked: one that is declared and well, and would not try again by that what it went back from.
-    fn asked(&self, wanted: &Wanted<'a>) -> Option<NodeName> {
-        let able = |(node, seat): &(&NodeName, &Seat)| {
-            **node != wanted.node
-                && self.standings.get(*node).is_some_and(can_be_asked)
-                && self.health(wanted.component, node, seat) == Health::Well
+    /// Chooses the executor: a declared, healthy member that has not rolled back, since a new manifest would
+    /// retry the rolled-back change.
+    fn choose_executor(&self, change: &RequiredChange<'a>) -> Option<NodeName> {
+        let is_eligible = |(node, entry): &(&NodeName, &Member)| {
+            **node != change.node
+                && self.node_states.get(*node).is_some_and(can_execute)
+                && self.health(change.component, node, entry) == MemberHealth::Healthy
         };
-        self.draft.desired.state.members()[wanted.component].voters().find(able).map(|(node, _)| node.clone())
+        self.draft.desired.state.members()[change.component]
+            .voters()
+            .find(is_eligible)
+            .map(|(node, _)| node.clone())
     }
 
-    fn wait(&self, wanted: &Wanted<'_>, condition: MemberCondition, last_seen: String) -> Wait {
-        let Wanted { component, what, node, .. } = wanted;
+    fn wait(&self, change: &RequiredChange<'_>, condition: MemberCondition, last_seen: String) -> Wait {
+        let RequiredChange { component, operation, node, .. } = change;
         Wait {
             subject: Subject::Members { component: (*component).clone() },
             waits_for: WaitReason::BeforeMemberChange {
                 component: (*component).clone(),
                 condition,
-                change: *what,
+                change: *operation,
                 node: node.clone(),
             },
             last_seen,

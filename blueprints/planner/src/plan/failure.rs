@@ -1,49 +1,49 @@
-//! Failures: work that the current run has given up on.
+//! Failures: work that the current run no longer retries or waits for.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role, SiteName, Timestamp};
-use castrum_model::preflight::Lack;
+use castrum_model::preflight::PreflightFailure;
 use serde::{Deserialize, Serialize};
 
 use super::{StepId, Subject, WaitReason, with_text};
 
 /// Explains why an agent with an expired certificate is unreachable.
 pub(crate) const CERTIFICATE_EXPIRED: &str =
-    "its certificate has ended, so that nobody hears it: `castrum apply` brings it another";
+    "its certificate has expired, so it cannot connect: run `castrum apply` to install a new one";
 
-/// Something that is set aside until somebody looks at it.
+/// A node, step or resource that has failed and needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Debt {
+pub struct PlanFailure {
     /// The object that has failed.
     #[serde(serialize_with = "with_text")]
     pub subject: Subject,
-    /// Why.
+    /// Why the subject has failed.
     #[serde(serialize_with = "with_text")]
     pub reason: FailureReason,
-    /// Since when the trouble has lasted.
+    /// When the problem began.
     pub since: Timestamp,
-    /// What part of the work it is in.
-    pub area: Area,
+    /// The phase of the work in which the failure occurred.
+    pub area: FailureArea,
 }
 
-/// A part of the work, for exit codes.
+/// The phase of the work that a failure belongs to. It determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Area {
-    /// What is refused because it could cost the quorum.
+pub enum FailureArea {
+    /// A change was refused because it could lose the quorum.
     Safety,
-    /// What machines must have before anything is laid down on them.
+    /// A machine does not meet the stack's requirements.
     Preflight,
-    /// Making machines and networks.
+    /// Creating machines and networks.
     Infrastructure,
-    /// Booting machines and admitting agents.
+    /// Booting machines and enrolling agents.
     Boot,
-    /// Changing what runs: a check that must be ok for that is not.
+    /// An upgrade gate did not pass.
     Health,
-    /// Laying down components.
+    /// Installing and starting components.
     Platform,
 }
 
@@ -71,7 +71,7 @@ pub enum FailureReason {
     MachinePaused,
     MachineNotListed,
     AddressConflict { address: IpAddr, range: String, hint: String },
-    Preflight { failure: Box<Lack>, others: usize },
+    Preflight { failure: Box<PreflightFailure>, others: usize },
     BootTimeout { message: Option<String> },
     AgentUnreachable { generation: u64, certificate_expired: bool },
     AgentProblem { node: NodeName, message: String },
@@ -105,38 +105,44 @@ impl fmt::Display for FailureReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
 Self::StepFailed { step, message, attempts } => format!("{step}: {message} (tried {attempts} times)"),
-Self::RemovalFailed { path, message, attempts } => format!("{message} (tried {attempts} times); look there for what is labelled `castrum-resource={path}`"),
-Self::Blocked { waits_for, last_seen } => format!("it waits for {waits_for}: {last_seen}"),
+Self::RemovalFailed { path, message, attempts } => format!("{message} (tried {attempts} times); check the provider for a resource labelled `castrum-resource={path}`"),
+Self::Blocked { waits_for, last_seen } => format!("blocked waiting for {waits_for}: {last_seen}"),
 Self::Unobserved { message } => message.clone(),
-Self::SiteUnobserved { message } => format!("could not be looked at: {message}"),
-Self::FormerSiteUnobserved { site, message } => format!("it is declared no more, may hold something still, and could not be looked at: {message}; if it is gone for good: `castrum forget {site}`"),
-Self::MachinesUnobserved { message } => format!("a machine may still use it, and those could not be looked at: {message}"),
-Self::MissingId => "the place shows it without an id of its own, so it is not touched".to_owned(),
+Self::SiteUnobserved { message } => format!("could not be observed: {message}"),
+Self::FormerSiteUnobserved { site, message } => format!("the site is no longer declared and may still hold resources, but could not be observed: {message}; if \
+     it is permanently gone, run `castrum forget {site}`"),
+Self::MachinesUnobserved { message } => format!("a machine may still use the resource, and the machines could not be observed: {message}"),
+Self::MissingId => "the provider lists the resource without an id, so it is left untouched".to_owned(),
 Self::MissingResource { path, last_seen } => format!("its machine needs the {} `{}`: {last_seen}", path.kind, path.name),
 Self::MachinePaused => "its machine is paused".to_owned(),
-Self::MachineNotListed => "its place does not show its machine, and its agent is heard".to_owned(),
+Self::MachineNotListed => "the provider does not list its machine, but its agent still sends heartbeats".to_owned(),
 Self::AddressConflict { address, range, hint } => format!("its address {address} is in {range}: {hint}"),
-Self::Preflight { failure, others } => format!("preflight: {}: {}: {}{}", failure.subject, failure.said, failure.remedy, if *others == 0 { String::new() } else { format!(" (and {others} more)") }),
-Self::BootTimeout { message } => format!("its agent did not come: {}", message.as_deref().unwrap_or("nothing was heard of it")),
-Self::AgentUnreachable { generation, certificate_expired } => format!("its agent has been silent; last heard at generation {generation}{}", if *certificate_expired { format!("; {CERTIFICATE_EXPIRED}") } else { String::new() }),
+Self::Preflight { failure, others } => format!("preflight: {}: {}: {}{}", failure.category, failure.message, failure.hint, if *others == 0 { String::new() } else { format!(" (and {others} more)") }),
+Self::BootTimeout { message } => format!("its agent did not connect within the boot timeout: {}", message.as_deref().unwrap_or("no heartbeat was received")),
+Self::AgentUnreachable { generation, certificate_expired } => format!("its agent is unreachable; its last heartbeat was at generation {generation}{}", if *certificate_expired { format!("; {CERTIFICATE_EXPIRED}") } else { String::new() }),
 Self::AgentProblem { node, message } => format!("{node}: {message}"),
-Self::AgentRolledBack { node, agent, message } => format!("{} is given up on {node}: {message}", agent.short()),
-Self::RoleConflict { store, is_member, role } => format!("it {} {store}, and is declared as {role}: no master becomes an agent, and no agent a master; declare another group in that role instead", if *is_member { "is a member of" } else { "joined without" }),
-Self::UndeclaredMaster => "it is a master that the blueprint no longer declares; removing masters is refused".to_owned(),
-Self::IrreplaceableMaster => "it is a master, whose place among the members no other machine could take".to_owned(),
-Self::StoreRunsElsewhere { store, node } => format!("its machine is gone; {store} runs on {node} already, and a new machine would be no member of the quorum store, so none is made"),
-Self::StoreMayRunElsewhere { node } => format!("its machine is gone; the platform was founded, and {node} is there, and a new machine would be no member of the quorum store, so none is made"),
-Self::AllMastersLost => "its machine is gone, as those of all masters are, and with them what the quorum store held: `castrum restore` brings it back, and a cluster without it begins with `castrum destroy`".to_owned(),
-Self::NoMajority { node, machine_gone, healthy, total } => format!("{}, and {healthy} of {total} members are well", if *machine_gone { format!("the machine of {node} is gone") } else { format!("nothing well is heard of {node}") }),
-Self::MemberChangeTimeout { waits_for, last_seen, unhealthy } => format!("{waits_for} was waited for in vain: {last_seen}{}", unhealthy.as_ref().map_or_else(String::new, |why| format!("; {why}, and without it there may be no majority"))),
-Self::ManifestTimeout { node, generation, message } => format!("{node} has not taken up generation {generation}{}", message.as_ref().map_or_else(String::new, |text| format!(": {text}"))),
+Self::AgentRolledBack { node, agent, message } => format!("the update to agent {} failed on {node} and was rolled back: {message}", agent.short()),
+Self::RoleConflict { store, is_member, role } => format!("the node {} {store}, but is declared as {role}: a node cannot change between master and agent; \
+     declare a new group with that role instead", if *is_member { "is a member of" } else { "joined without" }),
+Self::UndeclaredMaster => "the blueprint no longer declares this master, but masters cannot be removed without a recorded member list".to_owned(),
+Self::IrreplaceableMaster => "this master cannot be replaced, because no new machine could take over its membership".to_owned(),
+Self::StoreRunsElsewhere { store, node } => format!("its machine is gone and is not re-created: {store} already runs on {node}, and a new machine would \
+     not be a member of that quorum store"),
+Self::StoreMayRunElsewhere { node } => format!("its machine is gone and is not re-created: the cluster is already bootstrapped and {node} still \
+     exists, so a new machine would not be a member of the quorum store"),
+Self::AllMastersLost => "the machines of all masters are gone, and the quorum store's data with them: run `castrum restore` to \
+     recover from a backup, or `castrum destroy` to start over".to_owned(),
+Self::NoMajority { node, machine_gone, healthy, total } => format!("{}, and only {healthy} of {total} members are healthy", if *machine_gone { format!("the machine of {node} is gone") } else { format!("{node} is unreachable or unhealthy") }),
+Self::MemberChangeTimeout { waits_for, last_seen, unhealthy } => format!("timed out waiting for {waits_for}: {last_seen}{}", unhealthy.as_ref().map_or_else(String::new, |why| format!("; {why}, so there may be no majority"))),
+Self::ManifestTimeout { node, generation, message } => format!("{node} has not applied manifest generation {generation}{}", message.as_ref().map_or_else(String::new, |text| format!(": {text}"))),
 Self::Unhealthy { component, node, last_seen } => format!("{component} on {node} has not become healthy: {last_seen}"),
-Self::RolledBack { components, message } => format!("it went back to what it ran before the change of {}: {message}", components.join(", ")),
-Self::UnreachableAfterChange => "its agent has been silent since it was given the change, and nobody else gets that".to_owned(),
+Self::RolledBack { components, message } => format!("the node rolled back the change of {}: {message}", components.join(", ")),
+Self::UnreachableAfterChange => "its agent has been unreachable since it received the change, so no other node gets that change".to_owned(),
 Self::AvailabilityTimeout { node, want, last_seen } => format!("{node} is not {want} yet: {last_seen}"),
-Self::KeysTimeout { last_seen } => format!("it has not taken up other keys: {last_seen}"),
-Self::LostKeyring { message } => format!("it still holds to the keyring that was lost: {message}"),
-Self::LostKeyringCertificates => "those of a lost keyring are shown still, and not renewed one by one: `castrum keys rotate` renews all".to_owned(),
+Self::KeysTimeout { last_seen } => format!("the node has not applied the new keys: {last_seen}"),
+Self::LostKeyring { message } => format!("the node still uses the lost keyring: {message}"),
+Self::LostKeyringCertificates => "components still use certificates from a lost keyring, which cannot be renewed individually: run \
+     `castrum keys rotate` to replace them all".to_owned(),
 Self::UnhealthyAfterRecovery { node, last_seen } => format!("{node} is not healthy after the change: {last_seen}"),
 };
         f.pad(&text)

@@ -15,34 +15,34 @@ use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use serde::{Deserialize, Serialize, Serializer};
 
 pub(crate) use failure::CERTIFICATE_EXPIRED;
-pub use failure::{Area, Debt, FailureReason};
+pub use failure::{FailureArea, FailureReason, PlanFailure};
 pub use step::{Action, EnsureStep, Step, StepReason};
 pub use subject::{StepId, Subject};
-pub use wait::{Blocked, CanaryFailure, Gate, MemberCondition, UpgradeGate, WaitReason};
+pub use wait::{Blocked, CanaryFailure, Condition, MemberCondition, UpgradeGate, WaitReason};
 
-/// What to do next, and what is not being done.
+/// One round of planning: the steps to run now, and the work that is blocked, failed or deferred.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[must_use]
 pub struct Plan {
-    /// What can be done now, all of it at once.
+    /// The steps that can run now, concurrently.
     pub steps: Vec<Step>,
-    /// What cannot be done yet, and what it waits for.
+    /// The work that cannot start yet, with the condition that it waits for.
     pub blocked: Vec<Blocked>,
-    /// What has been waited for long enough, and is set aside.
-    pub debt: Vec<Debt>,
-    /// Changes whose turn nothing in this run can bring.
+    /// The work that has failed or timed out.
+    pub failures: Vec<PlanFailure>,
+    /// The node changes whose turn cannot come in this run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub withheld: Vec<Withheld>,
-    /// When waiting turns into debt or a failed step may be tried again; look again then at the latest.
+    pub deferred: Vec<DeferredChange>,
+    /// The latest time to plan again: when the next wait times out or a failed step may be retried.
     pub wake_at: Option<Timestamp>,
 }
 
 impl Plan {
-    /// How far the cluster is.
+    /// How close the cluster is to the desired state.
     pub fn progress(&self) -> Progress {
-        if !self.steps.is_empty() || self.blocked.iter().any(|blocked| !blocked.by_debt) {
+        if !self.steps.is_empty() || self.blocked.iter().any(|blocked| !blocked.stalled) {
             Progress::Pending
-        } else if self.debt.is_empty() && self.blocked.is_empty() {
+        } else if self.failures.is_empty() && self.blocked.is_empty() {
             Progress::Converged
         } else {
             Progress::Partial
@@ -50,33 +50,33 @@ impl Plan {
     }
 }
 
-/// A change of a node whose turn nothing in this run can bring.
+/// A node's change whose turn cannot come in this run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Withheld {
+pub struct DeferredChange {
     /// The node.
     pub node: NodeName,
-    /// What runs on it and would be otherwise.
+    /// The running components that the change would affect.
     pub differing: BTreeSet<ComponentName>,
 }
 
-/// How far a plan's cluster is from what is desired.
+/// How close a cluster is to the desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Progress {
     /// Nothing is left to do and everything is healthy.
     Converged,
-    /// Nothing is left that could be done, but something is set aside.
+    /// Nothing more can be done, but some work has failed or is stalled.
     Partial,
-    /// There are steps, or something is awaited.
+    /// There are steps to run, or waits that can still end.
     Pending,
 }
 
-/// The rounds to come.
+/// A preview of the remaining rounds of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Forecast {
     /// The plan of each round; the last has no steps.
     pub rounds: Vec<Plan>,
-    /// How far the cluster is after the last round.
+    /// How close the cluster is to the desired state after the last round.
     pub progress: Progress,
 }
 
@@ -88,7 +88,7 @@ pub struct NodeList {
 }
 
 impl NodeList {
-    pub(crate) fn of<'n>(nodes: impl IntoIterator<Item = &'n NodeName>) -> Self {
+    pub(crate) fn new<'n>(nodes: impl IntoIterator<Item = &'n NodeName>) -> Self {
         let all: BTreeSet<&NodeName> = nodes.into_iter().collect();
         let first: Vec<NodeName> = all.iter().copied().take(3).cloned().collect();
         Self { more: all.len() - first.len(), first }
@@ -136,11 +136,11 @@ mod tests {
     fn json_has_structured_fields_and_text_and_round_trips() {
         let step = StepId::Publish { node: "agents-1".parse().unwrap(), generation: 3 };
         let (subject, reason) = (step.into(), FailureReason::MachinePaused);
-        let debt = Debt { subject, reason, since: Timestamp(1), area: Area::Boot };
-        let value = serde_json::to_value(&debt).unwrap();
+        let failure = PlanFailure { subject, reason, since: Timestamp(1), area: FailureArea::Boot };
+        let value = serde_json::to_value(&failure).unwrap();
         let step = json!({ "kind": "publish", "node": "agents-1", "generation": 3 });
         assert_eq!(value["subject"], json!({ "text": "publish agents-1@3", "kind": "step", "step": step }));
         assert_eq!(value["reason"], json!({ "text": "its machine is paused", "kind": "machine-paused" }));
-        assert_eq!(serde_json::from_value::<Debt>(value).unwrap(), debt);
+        assert_eq!(serde_json::from_value::<PlanFailure>(value).unwrap(), failure);
     }
 }

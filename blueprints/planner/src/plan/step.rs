@@ -4,23 +4,23 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use castrum_model::availability::{Availability, Leave};
-use castrum_model::keys::{Renewal, Stage};
+use castrum_model::availability::{Availability, DecommissionStep};
+use castrum_model::keys::{Renewal, RotationStage};
 use castrum_model::manifest::{Blob, Manifest};
-use castrum_model::membership::{Charter, MemberChange};
+use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role};
 use castrum_model::resource::ResourceSpec;
 use serde::{Deserialize, Serialize};
 
-use super::{Area, StepId};
+use super::{FailureArea, StepId};
 use crate::lock::StateChange;
 
-/// One thing to do. It is plain data: nothing is left to choose when it is done.
+/// One step of a plan. It is plain data and leaves no decisions to the executor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Step {
     /// The [`Action::id`] of the action.
     pub id: StepId,
-    /// What is done.
+    /// The action to execute.
     pub action: Action,
     /// Why the step is planned.
     pub reason: StepReason,
@@ -37,94 +37,94 @@ impl Step {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum Action {
-    /// Make a resource, or change it.
+    /// Create or update a resource.
     Ensure(EnsureStep),
     /// Remove a resource.
     Remove {
-        /// Which.
+        /// The resource.
         path: ResourcePath,
     },
-    /// Bring the agent to a machine over SSH and admit it.
+    /// Install the agent on a machine over SSH and issue its certificate.
     Enroll {
         /// The node.
         node: NodeName,
-        /// Where its machine is reached.
+        /// The machine's SSH address.
         address: IpAddr,
     },
-    /// Admit a node anew that joined with a keyring which was lost.
-    Readmit {
+    /// Enroll a node again whose keyring was lost.
+    Reenroll {
         /// The node.
         node: NodeName,
-        /// Where its machine is reached.
+        /// The machine's SSH address.
         address: IpAddr,
     },
-    /// Put bundles into the depot of a master.
-    Fill {
+    /// Upload bundles to a master's artifact store.
+    Upload {
         /// The master.
         node: NodeName,
-        /// What it lacks, in boot order.
+        /// The missing blobs, in boot order.
         blobs: Vec<Blob>,
     },
-    /// Pin the node that founds a component's membership, before it is asked to.
-    Found {
+    /// Record a component's bootstrap node, before the node is told to bootstrap.
+    SetBootstrapNode {
         /// The component.
         component: ComponentName,
         /// The node.
         node: NodeName,
-        /// The founder through which nobody joins any more, in whose place it is from now on.
+        /// The previous bootstrap node that this one replaces.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        instead_of: Option<NodeName>,
+        replaces: Option<NodeName>,
     },
-    /// Write down who the members of a component are, and what one of them is asked to change of that.
-    Charter {
+    /// Record a component's member list and its pending member operation.
+    SetMembers {
         /// The component.
         component: ComponentName,
         /// The members and the change.
-        charter: Charter,
+        member_list: MemberList,
     },
-    /// Forget a restore that is laid down on every node.
+    /// End a restore that every node has applied.
     EndRestore {
         /// The component.
         component: ComponentName,
-        /// Which restore.
+        /// The id of the restore.
         id: String,
     },
-    /// Begin a restore anew, since whoever has founded from it is away, and with it what it has founded.
-    RestoreAgain {
+    /// Restart a restore whose bootstrap node was lost, together with the restored data.
+    RestartRestore {
         /// The component.
         component: ComponentName,
-        /// Which restore.
+        /// The id of the restore.
         id: String,
     },
-    /// Sign another certificate for a node's key. The node gets it with its next manifest.
+    /// Issue a new certificate for a node's key. The node receives it with its next manifest.
     Renew {
         /// The node.
         node: NodeName,
-        /// The address that others reach it at.
+        /// The node's cluster address.
         address: IpAddr,
     },
-    /// Take the rotation of the cluster's keys one stage further.
-    TurnKeys {
-        /// The stage that everybody has reached.
-        from: Stage,
+    /// Advance the key rotation to its next stage.
+    AdvanceKeyRotation {
+        /// The stage that every node has reached.
+        from: RotationStage,
     },
-    /// Forget that a node's machine is to be replaced: it is gone.
+    /// Clear a node's replacement mark after its old machine was deleted.
     EndReplacement {
         /// The node.
         node: NodeName,
     },
-    /// Let a master see off a node that leaves for good.
-    Leave {
+    /// Have a master run one stage of decommissioning a node.
+    Decommission {
         /// The node.
         node: NodeName,
-        /// How far.
-        leave: Leave,
+        /// The stage to run.
+        stage: DecommissionStep,
     },
-    /// Give a node its next manifest.
+    /// Publish a node's next manifest.
     Publish {
-        /// The manifest, whole.
+        /// The complete manifest.
         manifest: Arc<Manifest>,
-        /// Its content.
+        /// The manifest's content digest.
         content: Digest,
     },
 }
@@ -133,21 +133,21 @@ impl Action {
     /// The transition of the cluster state that the action makes, if any. Both a forecast and a run apply it.
     pub fn state_change(&self) -> Option<StateChange> {
         Some(match self {
-            Self::Found { component, node, instead_of } => StateChange::SetBootstrapNode {
+            Self::SetBootstrapNode { component, node, replaces } => StateChange::SetBootstrapNode {
                 component: component.clone(),
                 node: node.clone(),
-                replaces: instead_of.clone(),
+                replaces: replaces.clone(),
             },
-            Self::Charter { component, charter } => {
-                StateChange::SetMembers { component: component.clone(), members: charter.clone() }
+            Self::SetMembers { component, member_list } => {
+                StateChange::SetMembers { component: component.clone(), members: member_list.clone() }
             }
             Self::EndRestore { component, id } => {
                 StateChange::EndRestore { component: component.clone(), id: id.clone() }
             }
-            Self::RestoreAgain { component, id } => {
+            Self::RestartRestore { component, id } => {
                 StateChange::RestartRestore { component: component.clone(), id: id.clone() }
             }
-            Self::EndReplacement { node } | Self::Leave { node, leave: Leave::Stay } => {
+            Self::EndReplacement { node } | Self::Decommission { node, stage: DecommissionStep::Cancel } => {
                 StateChange::ClearLifecycle(node.clone())
             }
             _ => return None,
@@ -160,18 +160,20 @@ impl Action {
             Self::Ensure(EnsureStep { path, .. }) => StepId::Ensure { path: path.clone() },
             Self::Remove { path } => StepId::Remove { path: path.clone() },
             Self::Enroll { node, .. } => StepId::Enroll { node: node.clone() },
-            Self::Readmit { node, .. } => StepId::Readmit { node: node.clone() },
-            Self::Fill { node, .. } => StepId::Fill { node: node.clone() },
-            Self::Found { component, .. } => StepId::Found { component: component.clone() },
-            Self::Charter { component, charter } => {
-                StepId::Charter { component: component.clone(), serial: charter.serial }
+            Self::Reenroll { node, .. } => StepId::Reenroll { node: node.clone() },
+            Self::Upload { node, .. } => StepId::Upload { node: node.clone() },
+            Self::SetBootstrapNode { component, .. } => {
+                StepId::SetBootstrapNode { component: component.clone() }
+            }
+            Self::SetMembers { component, member_list } => {
+                StepId::SetMembers { component: component.clone(), serial: member_list.serial }
             }
             Self::EndRestore { component, .. } => StepId::EndRestore { component: component.clone() },
-            Self::RestoreAgain { component, .. } => StepId::RestoreAgain { component: component.clone() },
+            Self::RestartRestore { component, .. } => StepId::RestartRestore { component: component.clone() },
             Self::Renew { node, .. } => StepId::Renew { node: node.clone() },
-            Self::TurnKeys { from } => StepId::TurnKeys { from: *from },
+            Self::AdvanceKeyRotation { from } => StepId::AdvanceKeyRotation { from: *from },
             Self::EndReplacement { node } => StepId::EndReplacement { node: node.clone() },
-            Self::Leave { node, leave } => StepId::Leave { node: node.clone(), leave: *leave },
+            Self::Decommission { node, stage } => StepId::Decommission { node: node.clone(), stage: *stage },
             Self::Publish { manifest, .. } => {
                 StepId::Publish { node: manifest.node.clone(), generation: manifest.generation }
             }
@@ -181,39 +183,41 @@ impl Action {
     /// The node that the action concerns.
     pub fn node(&self) -> Option<NodeName> {
         match self {
-            Self::Found { node, .. } => Some(node.clone()),
+            Self::SetBootstrapNode { node, .. } => Some(node.clone()),
             _ => self.id().node(),
         }
     }
 
-    /// The part of the work that the step belongs to.
-    pub fn area(&self) -> Area {
+    /// The phase of the work that the step belongs to.
+    pub fn area(&self) -> FailureArea {
         match self {
-            Self::Ensure(_) | Self::Remove { .. } | Self::EndReplacement { .. } => Area::Infrastructure,
-            Self::Enroll { .. } | Self::Readmit { .. } => Area::Boot,
-            Self::Fill { .. }
-            | Self::Found { .. }
-            | Self::Charter { .. }
+            Self::Ensure(_) | Self::Remove { .. } | Self::EndReplacement { .. } => {
+                FailureArea::Infrastructure
+            }
+            Self::Enroll { .. } | Self::Reenroll { .. } => FailureArea::Boot,
+            Self::Upload { .. }
+            | Self::SetBootstrapNode { .. }
+            | Self::SetMembers { .. }
             | Self::EndRestore { .. }
-            | Self::RestoreAgain { .. }
+            | Self::RestartRestore { .. }
             | Self::Renew { .. }
-            | Self::TurnKeys { .. }
-            | Self::Leave { .. }
-            | Self::Publish { .. } => Area::Platform,
+            | Self::AdvanceKeyRotation { .. }
+            | Self::Decommission { .. }
+            | Self::Publish { .. } => FailureArea::Platform,
         }
     }
 }
 
-/// Make a resource, or change it.
+/// Creates or updates a resource.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EnsureStep {
-    /// Which.
+    /// The resource.
     pub path: ResourcePath,
-    /// As what.
+    /// The desired properties.
     pub spec: ResourceSpec,
-    /// Whether it is new.
+    /// Whether the resource does not exist yet.
     pub create: bool,
-    /// Whether a new machine is told by boot data how to join.
+    /// Whether a new machine joins the cluster through its user data.
     pub joins: bool,
 }
 
@@ -260,8 +264,8 @@ pub enum StepReason {
     ExecutorReplaced { former: NodeName, executor: NodeName },
 
     // Manifests.
-    MemberOrder { change: MemberChange, node: NodeName },
-    MemberOrderReassigned,
+    MemberOperation { change: MemberChange, node: NodeName },
+    MemberOperationReassigned,
     ComponentsStarted,
     ComponentsChanged,
     AgentChanged,
@@ -288,76 +292,93 @@ impl StepReason {
         match self {
             Self::Missing => "does not exist".to_owned(),
             Self::Drifted => "differs from the blueprint".to_owned(),
-            Self::PoweredOff => "is off".to_owned(),
+            Self::PoweredOff => "is powered off".to_owned(),
             Self::NotReady { note } => note.clone().unwrap_or_else(|| "is not ready".to_owned()),
-            Self::Undeclared => "is not declared any more".to_owned(),
-            Self::Redeclared => "had begun to leave, and is declared again".to_owned(),
-            Self::Replaced => "is replaced".to_owned(),
-            Self::RoleChanged { from, to } => format!("is replaced: its role was {from}, and is {to} by now"),
+            Self::Undeclared => "is no longer declared".to_owned(),
+            Self::Redeclared => "was being decommissioned, but is declared again".to_owned(),
+            Self::Replaced => "is being replaced".to_owned(),
+            Self::RoleChanged { from, to } => {
+                format!("is being replaced: its role changed from {from} to {to}")
+            }
             Self::MachineGone => "its machine is gone".to_owned(),
-            Self::DrainTimeout { workload } => format!("of its workload {workload} did not end in time"),
+            Self::DrainTimeout { workload } => {
+                format!("the drain timed out with {workload} of its tasks still running")
+            }
             Self::Destroy => "destroy".to_owned(),
-            Self::AgentUnreachable => "its agent is not heard".to_owned(),
-            Self::CertificateExpired => "its agent is to get another certificate".to_owned(),
-            Self::LostKeyring => "it holds to the keyring that was lost".to_owned(),
+            Self::AgentUnreachable => "its agent has not connected".to_owned(),
+            Self::CertificateExpired => "its agent needs a new certificate".to_owned(),
+            Self::LostKeyring => "it still uses the lost keyring".to_owned(),
             Self::Renewal { cause } => match cause {
-                Renewal::Rotation => "the new CA is to vouch for it",
-                Renewal::Expired => "its certificate has ended",
-                Renewal::Age => "two thirds of its certificate's life are over",
+                Renewal::Rotation => "it needs a certificate from the new CA",
+                Renewal::Expired => "its certificate has expired",
+                Renewal::Age => "two thirds of its certificate's lifetime have passed",
             }
             .to_owned(),
-            Self::NewKeysTrusted => "every node trusts the new keys: they sign from now on".to_owned(),
-            Self::CertificatesReissued => {
-                "every node shows a certificate of the new CA: the old one is not trusted any more".to_owned()
+            Self::NewKeysTrusted => {
+                "every node trusts the new keys, so they are used for signing from now on".to_owned()
             }
-            Self::FirstCandidate { node } => format!("{} is the first that can", name(node)),
+            Self::CertificatesReissued => {
+                "every node has a certificate from the new CA, so the old CA is no longer trusted".to_owned()
+            }
+            Self::FirstCandidate { node } => {
+                format!("{} is the first master that is ready to bootstrap", name(node))
+            }
             Self::BootstrapNodeRemoved { former, node } => format!(
-                "nobody joins through {former} any more, and {} is the first member that is well",
+                "new nodes can no longer join through {former}, and {} is the first healthy member",
                 name(node)
             ),
             Self::BootstrapNodeLost { former, node } => {
-                format!("{former} is away, and {} has joined what it has founded", name(node))
+                format!("bootstrap node {former} is unavailable, and {} has already joined", name(node))
             }
             Self::DependentBootstrapNodeLost { former, node, component } => {
-                format!("{former} is away, and {} has its part in {component}", name(node))
+                format!(
+                    "bootstrap node {former} is unavailable, and {} is a member of {component}",
+                    name(node)
+                )
             }
             Self::RestoreWithoutMajority { former } => {
-                format!("{former} is away, and too few have joined what it was to found")
+                format!("bootstrap node {former} is unavailable, and too few masters had joined it")
             }
-            Self::RestoreComplete => "it is laid down on every node".to_owned(),
-            Self::InitialMembers => "all masters found it together".to_owned(),
-            Self::MemberJoins { node } => format!("{node} becomes a member by itself"),
+            Self::RestoreComplete => "every node has restored the backup".to_owned(),
+            Self::InitialMembers => "all masters are initial members".to_owned(),
+            Self::MemberJoins { node } => format!("{node} joins by itself"),
             Self::MemberChangeRequested { executor, change, node } => {
-                format!("{executor} is asked to {} {node}", change.as_str())
+                format!("{executor} will {} {node}", change.as_str())
             }
-            Self::MemberChangeDone { executor } => format!("{executor} has done it"),
+            Self::MemberChangeDone { executor } => format!("{executor} has completed the member operation"),
             Self::MemberChangeSubstituted { executor, change, node, removed } => {
-                format!("nobody can {} {node} now, and {executor} is to expel {removed}", change.as_str())
+                format!("no member can {} {node} now, so {executor} will remove {removed}", change.as_str())
             }
             Self::ExecutorReplaced { former, executor } => {
-                format!("{former} cannot be asked any more, and {executor} is")
+                format!("{former} can no longer run the member operation, so {executor} takes over")
             }
-            Self::MemberOrder { change, node } => format!("it is to {} {node}", change.as_str()),
-            Self::MemberOrderReassigned => "another one is asked for what it was".to_owned(),
-            Self::ComponentsStarted => "components have opened".to_owned(),
+            Self::MemberOperation { change, node } => format!("it will {} {node}", change.as_str()),
+            Self::MemberOperationReassigned => {
+                "its member operation was reassigned to another master".to_owned()
+            }
+            Self::ComponentsStarted => "components are ready to start".to_owned(),
             Self::ComponentsChanged => "its components change".to_owned(),
             Self::AgentChanged => "its agent changes".to_owned(),
             Self::AgentAndComponentsChanged => "its agent and its components change".to_owned(),
             Self::KeysChanged => "its keys change".to_owned(),
-            Self::KeysChangedWithRestart => "its keys change, and what reads them is restarted".to_owned(),
-            Self::Availability { want } => format!("it is to be {want}"),
-            Self::NoRestart => "nothing of what it runs is restarted".to_owned(),
-            Self::Restore => "its data is replaced by that of a backup".to_owned(),
-            Self::BatchRollback { cause } => {
-                format!("it goes back to what it ran before, as {cause} of its batch did")
+            Self::KeysChangedWithRestart => {
+                "its keys change, which restarts the components that use them".to_owned()
             }
-            Self::ManifestRevoked => "it fell silent in its turn, and is to come back as it was".to_owned(),
+            Self::Availability { want } => format!("it will be {want}"),
+            Self::NoRestart => "its manifest changes without restarting anything".to_owned(),
+            Self::Restore => "its data is restored from a backup".to_owned(),
+            Self::BatchRollback { cause } => {
+                format!("it rolls back because {cause} in the same batch rolled back")
+            }
+            Self::ManifestRevoked => {
+                "it became unreachable during its update, so the update is revoked".to_owned()
+            }
             Self::MissingArtifacts { missing, total } => {
-                format!("{missing} of {total} bundles are in no depot")
+                format!("{missing} of {total} bundles are not uploaded yet")
             }
             Self::PackagedComponents { count } => format!("{count} components have packages"),
             Self::UnpinnedComponents { count } => format!("{count} components are not pinned"),
-            Self::MissingBundles { count } => format!("{count} bundles are not here"),
+            Self::MissingBundles { count } => format!("{count} bundles are not in the local cache"),
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use castrum_model::availability::Leave;
-use castrum_model::keys::Stage;
+use castrum_model::availability::DecommissionStep;
+use castrum_model::keys::RotationStage;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, SiteName};
 use serde::{Deserialize, Serialize};
 
@@ -15,16 +15,16 @@ pub enum StepId {
     Ensure { path: ResourcePath },
     Remove { path: ResourcePath },
     Enroll { node: NodeName },
-    Readmit { node: NodeName },
-    Fill { node: NodeName },
-    Found { component: ComponentName },
-    Charter { component: ComponentName, serial: u64 },
+    Reenroll { node: NodeName },
+    Upload { node: NodeName },
+    SetBootstrapNode { component: ComponentName },
+    SetMembers { component: ComponentName, serial: u64 },
     EndRestore { component: ComponentName },
-    RestoreAgain { component: ComponentName },
+    RestartRestore { component: ComponentName },
     Renew { node: NodeName },
-    TurnKeys { from: Stage },
+    AdvanceKeyRotation { from: RotationStage },
     EndReplacement { node: NodeName },
-    Leave { node: NodeName, leave: Leave },
+    Decommission { node: NodeName, stage: DecommissionStep },
     Publish { node: NodeName, generation: u64 },
 
     // The engine runs these before it plans.
@@ -40,11 +40,11 @@ impl StepId {
         match self {
             Self::Ensure { path } | Self::Remove { path } => path.node(),
             Self::Enroll { node }
-            | Self::Readmit { node }
-            | Self::Fill { node }
+            | Self::Reenroll { node }
+            | Self::Upload { node }
             | Self::Renew { node }
             | Self::EndReplacement { node }
-            | Self::Leave { node, .. }
+            | Self::Decommission { node, .. }
             | Self::Publish { node, .. } => Some(node.clone()),
             _ => None,
         }
@@ -53,10 +53,10 @@ impl StepId {
     /// The component that the id names.
     pub fn component(&self) -> Option<&ComponentName> {
         match self {
-            Self::Found { component }
-            | Self::Charter { component, .. }
+            Self::SetBootstrapNode { component }
+            | Self::SetMembers { component, .. }
             | Self::EndRestore { component }
-            | Self::RestoreAgain { component } => Some(component),
+            | Self::RestartRestore { component } => Some(component),
             _ => None,
         }
     }
@@ -67,23 +67,23 @@ impl StepId {
             Self::Ensure { path } => format!("ensure {}", describe_path(path, nodes)),
             Self::Remove { path } => format!("remove {}", describe_path(path, nodes)),
             Self::Enroll { .. } => format!("enroll {nodes}"),
-            Self::Readmit { .. } => format!("readmit {nodes}"),
-            Self::Fill { .. } => format!("fill {nodes}"),
-            Self::Found { component } => format!("found {component}"),
-            Self::Charter { component, serial } => format!("members of {component}@{serial}"),
+            Self::Reenroll { .. } => format!("re-enroll {nodes}"),
+            Self::Upload { .. } => format!("upload to {nodes}"),
+            Self::SetBootstrapNode { component } => format!("bootstrap {component}"),
+            Self::SetMembers { component, serial } => format!("record members of {component}@{serial}"),
             Self::EndRestore { component } => format!("end restore of {component}"),
-            Self::RestoreAgain { component } => format!("restore {component} again"),
-            Self::Renew { .. } => format!("renew {nodes}"),
-            Self::TurnKeys { from } => format!("turn keys from {}", from.as_str()),
+            Self::RestartRestore { component } => format!("restart restore of {component}"),
+            Self::Renew { .. } => format!("renew certificate of {nodes}"),
+            Self::AdvanceKeyRotation { from } => format!("advance key rotation from {}", from.as_str()),
             Self::EndReplacement { .. } => format!("end replacement of {nodes}"),
-            Self::Leave { leave, .. } => match leave {
-                Leave::Cordon => format!("cordon {nodes}"),
-                Leave::Drain => format!("drain {nodes}"),
-                Leave::Force => format!("forget {nodes}"),
-                Leave::Stay => format!("keep {nodes}"),
+            Self::Decommission { stage, .. } => match stage {
+                DecommissionStep::Cordon => format!("cordon {nodes}"),
+                DecommissionStep::Drain => format!("drain {nodes}"),
+                DecommissionStep::Force => format!("force-remove {nodes}"),
+                DecommissionStep::Cancel => format!("keep {nodes}"),
             },
             Self::Publish { generation, .. } => format!("publish {nodes}@{generation}"),
-            Self::CheckPackages => "look for newer packages".to_owned(),
+            Self::CheckPackages => "check for newer packages".to_owned(),
             Self::ResolvePackages => "resolve packages".to_owned(),
             Self::BuildBundles => "fetch and bundle components".to_owned(),
             Self::Transfer { label } => label.clone(),

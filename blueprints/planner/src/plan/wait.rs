@@ -3,234 +3,366 @@
 use std::fmt;
 
 use castrum_model::availability::Availability;
-use castrum_model::keys::Stage;
+use castrum_model::keys::RotationStage;
 use castrum_model::membership::MemberChange;
 use castrum_model::names::{ComponentName, GroupName, NodeName, ResourcePath, SiteName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{NodeList, Subject, with_text};
 
-/// Something that cannot be done yet.
+/// Work that cannot start or finish yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocked {
-    /// What waits.
+    /// The object that waits.
     #[serde(serialize_with = "with_text")]
     pub subject: Subject,
-    /// What it waits for.
+    /// The reason for the wait.
     #[serde(serialize_with = "with_text")]
     pub waits_for: WaitReason,
-    /// The [`WaitReason::gate`] of `waits_for`.
-    pub gate: Gate,
-    /// Since when.
+    /// The [`WaitReason::condition`] of `waits_for`.
+    pub condition: Condition,
+    /// When the wait began.
     pub since: Timestamp,
     /// The last observation of the awaited object, for display only.
     pub last_seen: String,
-    /// The node concerned, if it is one.
+    /// The affected node, if any.
     pub node: Option<NodeName>,
-    /// Whether it waits for something that is set aside, so that waiting is no use in this run.
-    pub by_debt: bool,
+    /// Whether the wait cannot end in this run, usually because it depends on something that has failed.
+    pub stalled: bool,
 }
 
-/// What something waits for.
+/// The category of condition that blocked work waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-pub enum Gate {
-    /// The next try of a step that failed.
-    NextTry {
-        /// When it is due.
+pub enum Condition {
+    /// The retry of a failed step.
+    Retry {
+        /// When the retry is due.
         at: Timestamp,
     },
-    /// Somebody who looks at what has failed for good.
-    Somebody,
-    /// A place that does not answer.
+    /// An operator to fix a permanent failure.
+    OperatorAction,
+    /// A site to become observable again.
     Site {
-        /// Which.
+        /// The site.
         site: SiteName,
     },
-    /// Another resource: to be ready, or to be gone.
+    /// Another resource to become ready or to be deleted.
     Resource {
-        /// Which.
+        /// The resource.
         path: ResourcePath,
     },
-    /// Addresses of machines.
+    /// Machines to get their addresses.
     Addresses,
-    /// A machine that somebody has paused, or that is gone and cannot be made anew.
+    /// A machine that is paused, or that is missing and cannot be re-created.
     Machine,
-    /// A node's agent to be heard.
+    /// A heartbeat from a node's agent.
     Agent {
-        /// Whether it was heard before.
-        again: bool,
+        /// Whether the agent has connected before.
+        reconnect: bool,
     },
-    /// A machine to have what is asked for before anything is laid down on it.
+    /// A machine to pass its preflight checks.
     Preflight,
-    /// What a node itself says that keeps it from going on.
-    Node,
-    /// A bundle to be in the depot.
+    /// A problem that the node's agent reports to be fixed.
+    NodeProblem,
+    /// A bundle to be uploaded to the artifact store.
     Bundle {
-        /// Of which component.
+        /// The component.
         component: ComponentName,
     },
-    /// The agent that a node shall run to be in a depot.
-    Program,
+    /// The desired agent binary to be uploaded to the artifact store.
+    AgentBinary,
     /// Another component to be healthy.
     Component {
-        /// Which.
+        /// The component.
         component: ComponentName,
     },
-    /// A membership to be founded.
-    Founding {
-        /// Of which component.
+    /// A clustered component to be bootstrapped.
+    Bootstrap {
+        /// The component.
         component: ComponentName,
     },
-    /// Members of a component to come, to go, or to be well first.
+    /// The members of a component to be added, removed or healthy.
     Members {
-        /// Of which component.
+        /// The component.
         component: ComponentName,
     },
-    /// Its turn: others of its kind are being changed, or are not well.
+    /// The node's turn in the rollout, while other nodes are updating or unhealthy.
     Turn,
-    /// The first node of its kind, or one that failed, to be well with the same change for long enough.
+    /// The canary, or a node on which the change failed, to stay healthy with the change for the bake time.
     Canary {
-        /// Which.
+        /// The canary.
         node: NodeName,
     },
-    /// A check on a master that must be ok before one is changed.
-    Replication {
+    /// An upgrade gate: a check that must pass on one master before another is changed.
+    UpgradeGate {
         /// The master.
         node: NodeName,
-        /// Of which component.
+        /// The component that declares the check.
         component: ComponentName,
-        /// Which check.
+        /// The name of the check.
         check: String,
     },
-    /// Something else than what the node went back from.
-    FellBack {
-        /// The generation that it went back from.
+    /// A change other than the one that the node rolled back.
+    RolledBack {
+        /// The generation that the node rolled back.
         generation: u64,
     },
-    /// A node's agent to take up its manifest.
+    /// A node's agent to apply its manifest.
     Manifest {
         /// The generation.
         generation: u64,
     },
-    /// Its own checks to be ok.
+    /// A component's own health checks to pass.
     Checks {
-        /// Of which component.
+        /// The component.
         component: ComponentName,
     },
-    /// A node to have the availability that is wanted of it.
+    /// A node to be cordoned, drained or uncordoned.
     Availability {
-        /// How much workload runs on it, where that matters and was counted.
+        /// How many workloads still run on the node, if it is being drained and they were counted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         workload: Option<u32>,
     },
-    /// The blueprint to say otherwise.
+    /// A change of the blueprint.
     Blueprint,
 }
 
-impl Gate {
-    /// Whether it opens by the node's own doing, and the node goes on then with nobody to tell it.
-    pub fn is_of_node(&self) -> bool {
-        matches!(self, Self::Checks { .. } | Self::Manifest { .. } | Self::Availability { .. } | Self::Node)
-    }
-
-    /// Whether only steps of an installer open it, or another wait that ends.
-    pub(crate) fn is_of_steps(&self) -> bool {
-        use Gate::{Addresses, Bundle, Component, Founding, Program, Resource, Turn};
+impl Condition {
+    /// Whether the node can meet the condition on its own and then continue without the CLI.
+    pub fn is_met_by_node(&self) -> bool {
         matches!(
             self,
-            Addresses | Bundle { .. } | Component { .. } | Founding { .. } | Program | Resource { .. } | Turn
+            Self::Checks { .. } | Self::Manifest { .. } | Self::Availability { .. } | Self::NodeProblem
+        )
+    }
+
+    /// Whether the condition can only be met by a step of the CLI or by the end of another wait.
+    pub(crate) fn needs_step(&self) -> bool {
+        use Condition::{Addresses, AgentBinary, Bootstrap, Bundle, Component, Resource, Turn};
+        matches!(
+            self,
+            Addresses
+                | Bundle { .. }
+                | Component { .. }
+                | Bootstrap { .. }
+                | AgentBinary
+                | Resource { .. }
+                | Turn
         )
     }
 }
 
-/// What blocked work waits for. [`Gate`] is the category of it.
+/// Why work is blocked. [`Condition`] is the category of the reason.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the message of each variant describes it")]
-#[rustfmt::skip]
 pub enum WaitReason {
     // Failed steps and refused changes.
-    NextTry { at: Timestamp },
+    Retry {
+        at: Timestamp,
+    },
     Operator,
     WorkingAgent,
-    OtherChange { components: Vec<ComponentName>, generation: u64 },
+    DifferentChange {
+        components: Vec<ComponentName>,
+        generation: u64,
+    },
     DeclaredRole,
     Declaration,
     NoReplacement,
 
     // Sites, resources and machines.
-    Site { site: SiteName },
-    OtherSite { site: SiteName },
-    Resource { path: ResourcePath },
-    ReplacementResource { path: ResourcePath },
-    ResourceRemoval { path: ResourcePath },
-    ResourceUser { path: ResourcePath },
-    HostRelease { path: ResourcePath },
+    Site {
+        site: SiteName,
+    },
+    OtherSite {
+        site: SiteName,
+    },
+    Resource {
+        path: ResourcePath,
+    },
+    ReplacementResource {
+        path: ResourcePath,
+    },
+    ResourceRemoval {
+        path: ResourcePath,
+    },
+    ResourceUser {
+        path: ResourcePath,
+    },
+    HostRelease {
+        path: ResourcePath,
+    },
     MachineAddress,
     MasterAddresses,
-    NodeAddresses { missing: usize },
+    NodeAddresses {
+        missing: usize,
+    },
     LostMachine,
-    MachineListing { seconds: u64 },
+    MachineListing {
+        seconds: u64,
+    },
 
     // Agents.
     PausedAgent,
-    Agent { again: bool },
+    Agent {
+        reconnect: bool,
+    },
     AgentReconnect,
-    AgentOrTimeout { node: NodeName },
+    AgentOrTimeout {
+        node: NodeName,
+    },
     Preflight,
     AgentProblem,
     AgentRestart,
     AgentBinary,
-    Manifest { generation: u64 },
-    Availability { node: NodeName, want: Availability, workload: Option<u32> },
-    KeyRotation { node: NodeName, stage: Stage, reachable: bool },
+    Manifest {
+        generation: u64,
+    },
+    Availability {
+        node: NodeName,
+        want: Availability,
+        workload: Option<u32>,
+    },
+    KeyRotation {
+        node: NodeName,
+        stage: RotationStage,
+        reachable: bool,
+    },
 
     // Components and restores.
-    Bundle { component: ComponentName },
-    Checks { component: ComponentName },
-    LocalDependency { component: ComponentName, node: NodeName },
-    RemoteDependency { component: ComponentName, on_masters: bool, healthy: usize, total: usize, needed: usize },
-    RestoredData { component: ComponentName, restored: ComponentName },
-    RestoreSnapshot { component: ComponentName },
-    RestoreOnNodes { component: ComponentName, nodes: NodeList },
-    RestoreJoin { component: ComponentName, nodes: NodeList },
-    RestoreBootstrapNode { component: ComponentName },
-    RestoreBootstrap { component: ComponentName, node: NodeName },
-    BootstrapNode { component: ComponentName },
-    Bootstrap { component: ComponentName, node: NodeName },
+    Bundle {
+        component: ComponentName,
+    },
+    Checks {
+        component: ComponentName,
+    },
+    LocalDependency {
+        component: ComponentName,
+        node: NodeName,
+    },
+    RemoteDependency {
+        component: ComponentName,
+        on_masters: bool,
+        healthy: usize,
+        total: usize,
+        needed: usize,
+    },
+    RestoredData {
+        component: ComponentName,
+        restored: ComponentName,
+    },
+    RestoreSnapshot {
+        component: ComponentName,
+    },
+    RestoreOnNodes {
+        component: ComponentName,
+        nodes: NodeList,
+    },
+    RestoreJoin {
+        component: ComponentName,
+        nodes: NodeList,
+    },
+    RestoreBootstrapNode {
+        component: ComponentName,
+    },
+    RestoreBootstrap {
+        component: ComponentName,
+        node: NodeName,
+    },
+    BootstrapNode {
+        component: ComponentName,
+    },
+    Bootstrap {
+        component: ComponentName,
+        node: NodeName,
+    },
 
     // Membership.
-    InitialMembers { component: ComponentName },
-    Admission { component: ComponentName },
-    MemberChange { component: ComponentName, executor: NodeName, change: MemberChange, node: NodeName },
-    BeforeMemberChange { component: ComponentName, condition: MemberCondition, change: MemberChange, node: NodeName },
+    InitialMembers {
+        component: ComponentName,
+    },
+    MemberAddition {
+        component: ComponentName,
+    },
+    MemberChange {
+        component: ComponentName,
+        executor: NodeName,
+        change: MemberChange,
+        node: NodeName,
+    },
+    BeforeMemberChange {
+        component: ComponentName,
+        condition: MemberCondition,
+        change: MemberChange,
+        node: NodeName,
+    },
     FullMembership,
     MemberList,
-    MemberRemoval { node: NodeName },
-    DeadMemberRemoval { node: NodeName },
+    MemberRemoval {
+        node: NodeName,
+    },
+    DeadMemberRemoval {
+        node: NodeName,
+    },
 
     // The rollout schedule.
-    Canary { node: NodeName, seconds: u32 },
-    FailedCanary { node: NodeName, failure: CanaryFailure },
-    FinalBake { node: NodeName, seconds: u32, last: NodeName },
-    UpgradeGate { gate: Box<UpgradeGate> },
+    Canary {
+        node: NodeName,
+        seconds: u32,
+    },
+    FailedCanary {
+        node: NodeName,
+        failure: CanaryFailure,
+    },
+    FinalBake {
+        node: NodeName,
+        seconds: u32,
+        last: NodeName,
+    },
+    UpgradeGate {
+        gate: Box<UpgradeGate>,
+    },
     OtherNodes,
     MembershipChange,
-    LeavingMember { node: NodeName },
-    JoiningMembers { nodes: NodeList },
-    HealthyMasters { nodes: NodeList },
-    MasterRollout { nodes: NodeList },
-    MasterRolloutHealth { nodes: NodeList },
-    ZoneCapacity { group: GroupName, zone: String },
-    GroupCapacity { group: GroupName, minimum: usize },
-    PublicCapacity { minimum: usize, serving: usize },
-    NewNodes { nodes: NodeList },
+    LeavingMember {
+        node: NodeName,
+    },
+    JoiningMembers {
+        nodes: NodeList,
+    },
+    HealthyMasters {
+        nodes: NodeList,
+    },
+    MasterRollout {
+        nodes: NodeList,
+    },
+    MasterRolloutHealth {
+        nodes: NodeList,
+    },
+    ZoneCapacity {
+        group: GroupName,
+        zone: String,
+    },
+    GroupCapacity {
+        group: GroupName,
+        minimum: usize,
+    },
+    PublicCapacity {
+        minimum: usize,
+        serving: usize,
+    },
+    NewNodes {
+        nodes: NodeList,
+    },
     DrainTurn,
 
     // `castrum recover`.
     RecoveredComponents,
-    RecoveredNode { node: NodeName },
+    RecoveredNode {
+        node: NodeName,
+    },
     RecoveredMasters,
     RecoveredAgents,
     RecoveryAddress,
@@ -238,36 +370,36 @@ pub enum WaitReason {
 
 impl WaitReason {
     /// The category of this reason.
-    pub fn gate(&self) -> Gate {
+    pub fn condition(&self) -> Condition {
         match self {
-            Self::NextTry { at } => Gate::NextTry { at: *at },
-            Self::Operator | Self::WorkingAgent => Gate::Somebody,
-            Self::OtherChange { generation, .. } => Gate::FellBack { generation: *generation },
-            Self::DeclaredRole | Self::Declaration | Self::NoReplacement => Gate::Blueprint,
-            Self::Site { site } | Self::OtherSite { site } => Gate::Site { site: site.clone() },
+            Self::Retry { at } => Condition::Retry { at: *at },
+            Self::Operator | Self::WorkingAgent => Condition::OperatorAction,
+            Self::DifferentChange { generation, .. } => Condition::RolledBack { generation: *generation },
+            Self::DeclaredRole | Self::Declaration | Self::NoReplacement => Condition::Blueprint,
+            Self::Site { site } | Self::OtherSite { site } => Condition::Site { site: site.clone() },
             Self::Resource { path }
             | Self::ReplacementResource { path }
             | Self::ResourceRemoval { path }
             | Self::ResourceUser { path }
-            | Self::HostRelease { path } => Gate::Resource { path: path.clone() },
-            Self::MachineAddress | Self::MasterAddresses | Self::NodeAddresses { .. } => Gate::Addresses,
-            Self::LostMachine | Self::MachineListing { .. } | Self::PausedAgent => Gate::Machine,
-            Self::Agent { again } => Gate::Agent { again: *again },
-            Self::AgentReconnect | Self::AgentOrTimeout { .. } => Gate::Agent { again: true },
-            Self::Preflight => Gate::Preflight,
-            Self::AgentProblem | Self::AgentRestart => Gate::Node,
-            Self::AgentBinary => Gate::Program,
-            Self::Manifest { generation } => Gate::Manifest { generation: *generation },
-            Self::Availability { workload, .. } => Gate::Availability { workload: *workload },
+            | Self::HostRelease { path } => Condition::Resource { path: path.clone() },
+            Self::MachineAddress | Self::MasterAddresses | Self::NodeAddresses { .. } => Condition::Addresses,
+            Self::LostMachine | Self::MachineListing { .. } | Self::PausedAgent => Condition::Machine,
+            Self::Agent { reconnect } => Condition::Agent { reconnect: *reconnect },
+            Self::AgentReconnect | Self::AgentOrTimeout { .. } => Condition::Agent { reconnect: true },
+            Self::Preflight => Condition::Preflight,
+            Self::AgentProblem | Self::AgentRestart => Condition::NodeProblem,
+            Self::AgentBinary => Condition::AgentBinary,
+            Self::Manifest { generation } => Condition::Manifest { generation: *generation },
+            Self::Availability { workload, .. } => Condition::Availability { workload: *workload },
             Self::KeyRotation { reachable, .. } => {
                 if *reachable {
-                    Gate::Turn
+                    Condition::Turn
                 } else {
-                    Gate::Agent { again: true }
+                    Condition::Agent { reconnect: true }
                 }
             }
-            Self::Bundle { component } => Gate::Bundle { component: component.clone() },
-            Self::Checks { component } => Gate::Checks { component: component.clone() },
+            Self::Bundle { component } => Condition::Bundle { component: component.clone() },
+            Self::Checks { component } => Condition::Checks { component: component.clone() },
             Self::LocalDependency { component, .. }
             | Self::RemoteDependency { component, .. }
             | Self::RestoredData { component, .. }
@@ -275,14 +407,18 @@ impl WaitReason {
             | Self::RestoreOnNodes { component, .. }
             | Self::RestoreJoin { component, .. }
             | Self::RestoreBootstrapNode { component }
-            | Self::RestoreBootstrap { component, .. } => Gate::Component { component: component.clone() },
+            | Self::RestoreBootstrap { component, .. } => {
+                Condition::Component { component: component.clone() }
+            }
             Self::BootstrapNode { component } | Self::Bootstrap { component, .. } => {
-                Gate::Founding { component: component.clone() }
+                Condition::Bootstrap { component: component.clone() }
             }
             Self::InitialMembers { component }
-            | Self::Admission { component }
+            | Self::MemberAddition { component }
             | Self::MemberChange { component, .. }
-            | Self::BeforeMemberChange { component, .. } => Gate::Members { component: component.clone() },
+            | Self::BeforeMemberChange { component, .. } => {
+                Condition::Members { component: component.clone() }
+            }
             Self::FullMembership
             | Self::MemberList
             | Self::MemberRemoval { .. }
@@ -303,11 +439,11 @@ impl WaitReason {
             | Self::RecoveredNode { .. }
             | Self::RecoveredMasters
             | Self::RecoveredAgents
-            | Self::RecoveryAddress => Gate::Turn,
+            | Self::RecoveryAddress => Condition::Turn,
             Self::Canary { node, .. } | Self::FailedCanary { node, .. } | Self::FinalBake { node, .. } => {
-                Gate::Canary { node: node.clone() }
+                Condition::Canary { node: node.clone() }
             }
-            Self::UpgradeGate { gate } => Gate::Replication {
+            Self::UpgradeGate { gate } => Condition::UpgradeGate {
                 node: gate.node.clone(),
                 component: gate.component.clone(),
                 check: gate.check.clone(),
@@ -322,124 +458,134 @@ impl WaitReason {
             if Some(node) == one_of_many { "the same node".to_owned() } else { node.to_string() }
         };
         match self {
-            Self::NextTry { .. } => format!("{its} next try"),
-            Self::Operator => "somebody to look at it".to_owned(),
-            Self::WorkingAgent => "an agent that comes up there".to_owned(),
-            Self::OtherChange { components, .. } => {
-                format!("another change of {}, or to be told to try the same again", components.join(", "))
+            Self::Retry { .. } => format!("{its} next retry"),
+            Self::Operator => "an operator to fix the failure".to_owned(),
+            Self::WorkingAgent => "an agent version that starts on the node".to_owned(),
+            Self::DifferentChange { components, .. } => {
+                format!(
+                    "a different change of {}, or `--retry` to try the same one again",
+                    components.join(", ")
+                )
             }
-            Self::DeclaredRole => "the blueprint to declare it in its role".to_owned(),
-            Self::Declaration => "the blueprint to declare it again".to_owned(),
-            Self::NoReplacement => "it not to be replaced".to_owned(),
-            Self::Site { site } => format!("the site `{site}` to be seen again"),
+            Self::DeclaredRole => "the blueprint to declare the node with its current role".to_owned(),
+            Self::Declaration => "the blueprint to declare the node again".to_owned(),
+            Self::NoReplacement => "the replacement to be cancelled".to_owned(),
+            Self::Site { site } => format!("site `{site}` to be reachable again"),
             Self::OtherSite { site } => {
-                format!("the site `{site}` to be seen again, where its machine may be")
+                format!("site `{site}`, which may hold the node's machine, to be reachable again")
             }
             Self::Resource { path } => format!("the {} `{}`", path.kind, path.name),
             Self::ReplacementResource { path } => {
                 format!("the {} `{}`, which the new machine needs", path.kind, path.name)
             }
             Self::ResourceRemoval { path } => format!("{path} to be removed"),
-            Self::ResourceUser { path } => format!("`{path}`, which may still use it"),
-            Self::HostRelease { path } => format!("{} to leave the machine that it is to have", path.name),
+            Self::ResourceUser { path } => format!("`{path}`, which may still use the resource"),
+            Self::HostRelease { path } => format!("{} to release the host", path.name),
             Self::MachineAddress => "the address of its machine".to_owned(),
-            Self::MasterAddresses => "the addresses of all masters, which its boot data names".to_owned(),
+            Self::MasterAddresses => "the addresses of all masters, which its user data needs".to_owned(),
             Self::NodeAddresses { missing } => {
-                format!("the addresses of {missing} more nodes, which its config names")
+                format!("the addresses of {missing} more nodes, which its config needs")
             }
-            Self::LostMachine => format!("{its} machine to be there again"),
+            Self::LostMachine => format!("{its} machine to come back"),
             Self::MachineListing { seconds } => {
-                format!("{its} place to show its machine, which may take {seconds} s")
+                format!("{its} provider to list the machine, which may take {seconds} s")
             }
-            Self::PausedAgent | Self::Agent { .. } => format!("{its} agent to be heard"),
-            Self::AgentReconnect => format!("{its} agent to be heard again"),
-            Self::AgentOrTimeout { node } => format!("{} to be heard again, or to be silent", name(node)),
-            Self::Preflight => format!("{its} machine to have what is asked for"),
-            Self::AgentProblem => format!("{its} agent to go on"),
-            Self::AgentRestart => format!("{its} agent to be started with them"),
-            Self::AgentBinary => "the agent that it shall run to be in the depot".to_owned(),
-            Self::Manifest { generation } => format!("{its} agent to take up generation {generation}"),
+            Self::PausedAgent | Self::Agent { .. } => format!("{its} agent to connect"),
+            Self::AgentReconnect => format!("{its} agent to reconnect"),
+            Self::AgentOrTimeout { node } => format!("{} to send another heartbeat or time out", name(node)),
+            Self::Preflight => format!("{its} machine to pass the preflight checks"),
+            Self::AgentProblem => format!("{its} agent to recover from an error"),
+            Self::AgentRestart => format!("{its} agent to restart with the new keys"),
+            Self::AgentBinary => "the new agent binary to be uploaded".to_owned(),
+            Self::Manifest { generation } => format!("{its} agent to apply generation {generation}"),
             Self::Availability { node, want, workload } => match workload {
-                Some(0) | None => format!("a master to make it {want}"),
-                Some(1) => format!("1 task to end on {}", name(node)),
-                Some(count) => format!("{count} tasks to end on {}", name(node)),
+                Some(0) | None => format!("a master to mark the node as {want}"),
+                Some(1) => format!("1 task to stop on {}", name(node)),
+                Some(count) => format!("{count} tasks to stop on {}", name(node)),
             },
             Self::KeyRotation { node, stage, .. } => match stage {
-                Stage::Overlap => format!("{node} to trust the new keys beside the old ones"),
-                Stage::Steady | Stage::Reissue => {
-                    format!("{node} to be well with a certificate of the new CA")
+                RotationStage::Overlap => format!("{node} to trust both the old and the new keys"),
+                RotationStage::Steady | RotationStage::Reissue => {
+                    format!("{node} to be healthy with a certificate from the new CA")
                 }
             },
-            Self::Bundle { component } => format!("the bundle of {component} to be in the depot"),
-            Self::Checks { .. } => format!("{its} checks to be ok"),
+            Self::Bundle { component } => format!("the bundle of {component} to be uploaded"),
+            Self::Checks { .. } => format!("{its} checks to pass"),
             Self::LocalDependency { component, node } => format!("{component} on {}", name(node)),
             Self::RemoteDependency { component, on_masters, healthy, total, needed } => format!(
-                "{component} is healthy on {healthy} of {total} {}, and {needed} are needed",
+                "{component} to be healthy on enough nodes ({healthy} of {total} {} are, {needed} needed)",
                 if *on_masters { "masters" } else { "agents" }
             ),
             Self::RestoredData { restored, .. } => format!("{restored} to be restored from its backup"),
-            Self::RestoreSnapshot { .. } => format!("{its} snapshot to be in the depot of a master"),
-            Self::RestoreOnNodes { nodes, .. } => format!("{nodes} to lay it down and be healthy"),
-            Self::RestoreJoin { nodes, .. } => format!("{nodes} to join it"),
-            Self::RestoreBootstrapNode { .. } => "a master that can found it".to_owned(),
-            Self::RestoreBootstrap { node, .. } => format!("{node} to found it from the backup"),
-            Self::BootstrapNode { component } => format!("a master to be chosen that founds {component}"),
-            Self::Bootstrap { component, node } => format!("{component} to be founded on {node}"),
-            Self::InitialMembers { component } => {
-                format!("the first members of {component} to be written down")
+            Self::RestoreSnapshot { .. } => format!("{its} snapshot to be uploaded to a master"),
+            Self::RestoreOnNodes { nodes, .. } => {
+                format!("{nodes} to restore the snapshot and become healthy")
             }
-            Self::Admission { component } => format!("{its} admission to the members of {component}"),
+            Self::RestoreJoin { nodes, .. } => format!("{nodes} to join the restored component"),
+            Self::RestoreBootstrapNode { .. } => "a master that can bootstrap the component".to_owned(),
+            Self::RestoreBootstrap { node, .. } => {
+                format!("{node} to bootstrap the component from the backup")
+            }
+            Self::BootstrapNode { component } => format!("a master to be chosen to bootstrap {component}"),
+            Self::Bootstrap { component, node } => format!("{component} to be bootstrapped on {node}"),
+            Self::InitialMembers { component } => {
+                format!("the initial members of {component} to be recorded")
+            }
+            Self::MemberAddition { component } => format!("{its} addition to the members of {component}"),
             Self::MemberChange { executor, change, node, .. } => {
                 format!("{executor} to {} {node}", change.as_str())
             }
             Self::BeforeMemberChange { condition, change, node, .. } => format!(
                 "{condition}, before {node} {}",
                 match change {
-                    MemberChange::Admit => "is admitted",
-                    MemberChange::Promote => "is given a vote",
-                    MemberChange::Expel => "is expelled",
+                    MemberChange::Add => "is added",
+                    MemberChange::Promote => "is promoted to a voting member",
+                    MemberChange::Remove => "is removed",
                 }
             ),
-            Self::FullMembership => "it to be a member of all that masters are members of".to_owned(),
-            Self::MemberList => "the members to be written down, of which it may be one".to_owned(),
-            Self::MemberRemoval { node } => format!("{node} to be expelled from all that it is a member of"),
+            Self::FullMembership => "the master to become a member of every clustered component".to_owned(),
+            Self::MemberList => "the member list to be recorded, since the node may be a member".to_owned(),
+            Self::MemberRemoval { node } => format!("{node} to be removed from all member lists"),
             Self::DeadMemberRemoval { node } => {
-                format!("the member that {} was to be expelled, whose machine is gone", name(node))
+                format!("{} to be removed as a member, since its machine is gone", name(node))
             }
             Self::Canary { node, seconds } => {
-                format!("{node}, which has the change first, to be healthy with it for {seconds} s")
+                format!("canary {node} to stay healthy with the change for {seconds} s")
             }
             Self::FailedCanary { node, failure } => {
-                format!("{node} to be well with the same change: it {failure}")
+                format!("{node} to be healthy with the same change: it {failure}")
             }
             Self::FinalBake { node, seconds, last } => format!(
-                "{node} to be healthy with its change for {seconds} s: after {}, nobody goes back",
+                "{node} to stay healthy with its change for {seconds} s, because no rollback is possible \
+                 after {} changes",
                 name(last)
             ),
             Self::UpgradeGate { gate } => gate.describe(&name(&gate.node)),
-            Self::OtherNodes => "other nodes of its kind to be healthy after their change".to_owned(),
-            Self::MembershipChange => "the members of what masters run to be changed".to_owned(),
-            Self::LeavingMember { node } => format!("{node} to be expelled first"),
+            Self::OtherNodes => "other nodes of the same role to be healthy after their change".to_owned(),
+            Self::MembershipChange => "the membership change on the masters to finish".to_owned(),
+            Self::LeavingMember { node } => format!("{node} to be removed as a member first"),
             Self::JoiningMembers { nodes } => format!("{nodes} to become a member first"),
-            Self::HealthyMasters { nodes } => format!("masters to be well first: {nodes}"),
-            Self::MasterRollout { nodes } => format!("masters to be changed first: {nodes}"),
+            Self::HealthyMasters { nodes } => format!("masters to be healthy first: {nodes}"),
+            Self::MasterRollout { nodes } => format!("masters to be updated first: {nodes}"),
             Self::MasterRolloutHealth { nodes } => {
                 format!("masters to be healthy with the same change: {nodes}")
             }
             Self::ZoneCapacity { group, zone } => {
-                format!("another node of {group} in the zone {zone} to serve")
+                format!("another node of {group} in zone {zone} to be available")
             }
-            Self::GroupCapacity { group, minimum } => format!("{minimum} of {group} to serve beside it"),
+            Self::GroupCapacity { group, minimum } => {
+                format!("{minimum} other nodes of {group} to be available")
+            }
             Self::PublicCapacity { minimum, serving } => {
-                format!("{minimum} public agents to serve beside it, and {serving} do")
+                format!("{minimum} other public agents to be available (currently {serving})")
             }
-            Self::NewNodes { nodes } => format!("others to serve in its place: {nodes}"),
+            Self::NewNodes { nodes } => format!("new nodes to be ready to take over: {nodes}"),
             Self::DrainTurn => format!("{its} turn to be drained"),
             Self::RecoveredComponents => format!("{its} components to be healthy after the change"),
-            Self::RecoveredNode { node } => format!("{node} to be well"),
-            Self::RecoveredMasters => "the masters to be well".to_owned(),
-            Self::RecoveredAgents => "other agents to be well".to_owned(),
-            Self::RecoveryAddress => "the address of its machine to be well".to_owned(),
+            Self::RecoveredNode { node } => format!("{node} to be healthy"),
+            Self::RecoveredMasters => "the masters to be healthy".to_owned(),
+            Self::RecoveredAgents => "other agents to be healthy".to_owned(),
+            Self::RecoveryAddress => "its machine to have an address".to_owned(),
         }
     }
 }
@@ -465,10 +611,10 @@ pub enum MemberCondition {
 impl fmt::Display for MemberCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
-            Self::Majority => "a majority of its members to be well".to_owned(),
-            Self::OtherMembers => "every other member to be well".to_owned(),
-            Self::MasterRollout => "the changes of masters to end".to_owned(),
-            Self::Executor => "a member that has not just gone back from a change".to_owned(),
+            Self::Majority => "a majority of the members to be healthy".to_owned(),
+            Self::OtherMembers => "every other member to be healthy".to_owned(),
+            Self::MasterRollout => "the rollout on the masters to finish".to_owned(),
+            Self::Executor => "a member that has not just rolled back".to_owned(),
             Self::UpgradeGate { gate } => gate.describe(gate.node.as_str()),
         };
         f.pad(&text)
@@ -490,7 +636,7 @@ pub struct UpgradeGate {
 
 impl UpgradeGate {
     fn describe(&self, node: &str) -> String {
-        format!("check {} of {} to be ok on {node}: {}", self.check, self.component, self.description)
+        format!("check {} of {} to pass on {node}: {}", self.check, self.component, self.description)
     }
 }
 
@@ -509,9 +655,9 @@ pub enum CanaryFailure {
 impl fmt::Display for CanaryFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::RolledBack => "went back from it; mend the change, or try the same again with `--retry`",
-            Self::AgentRolledBack => "went back from it; bring another agent",
-            Self::Unreachable => "fell silent with it; bring the node back, or replace it",
+            Self::RolledBack => "rolled the change back; fix the change, or try it again with `--retry`",
+            Self::AgentRolledBack => "rolled the agent update back; use a different agent version",
+            Self::Unreachable => "became unreachable after the change; bring the node back or replace it",
         })
     }
 }

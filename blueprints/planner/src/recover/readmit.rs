@@ -9,33 +9,41 @@ use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 
-use super::Strangers;
+use super::OldCaNodes;
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::{Draft, Wait};
-use crate::observed::{NodeSeen, Observed};
-use crate::plan::{Action, Area, FailureReason, Forecast, Plan, StepId, StepReason, Subject, WaitReason};
+use crate::observed::{Observed, ObservedNode};
+use crate::plan::{
+    Action, FailureArea, FailureReason, Forecast, Plan, StepId, StepReason, Subject, WaitReason,
+};
 
-/// Plans the next round of bringing a new keyring to `strangers`. It touches nothing else of the cluster.
-pub fn plan_recover(desired: &Desired, observed: &Observed, strangers: &Strangers, now: Timestamp) -> Plan {
-    plan_assuming(desired, observed, strangers, &BTreeSet::new(), now)
+/// Plans the next round of installing a new keyring on `old_ca_nodes`. Nothing else in the cluster is
+/// changed.
+pub fn plan_recover(
+    desired: &Desired,
+    observed: &Observed,
+    old_ca_nodes: &OldCaNodes,
+    now: Timestamp,
+) -> Plan {
+    plan_assuming(desired, observed, old_ca_nodes, &BTreeSet::new(), now)
 }
 
-/// Forecasts all rounds, in a world in which every step works.
+/// Forecasts all rounds, assuming that every step succeeds.
 pub fn forecast_recover(
     desired: &Desired,
     observed: &Observed,
-    strangers: &Strangers,
+    old_ca_nodes: &OldCaNodes,
     now: Timestamp,
 ) -> Forecast {
-    let mut strangers = strangers.clone();
+    let mut old_ca_nodes = old_ca_nodes.clone();
     let mut assumed: BTreeSet<NodeName> = desired.nodes.keys().cloned().collect();
-    assumed.retain(|node| !strangers.known.contains_key(node));
+    assumed.retain(|node| !old_ca_nodes.reachable.contains_key(node));
     let mut rounds = Vec::new();
     loop {
-        let next = plan_assuming(desired, observed, &strangers, &assumed, now);
+        let next = plan_assuming(desired, observed, &old_ca_nodes, &assumed, now);
         let (progress, last) = (next.progress(), next.steps.is_empty());
         for node in next.steps.iter().filter_map(|step| step.action.node()) {
-            strangers.known.remove(&node);
+            old_ca_nodes.reachable.remove(&node);
             assumed.insert(node);
         }
         rounds.push(next);
@@ -48,132 +56,142 @@ pub fn forecast_recover(
 fn plan_assuming(
     desired: &Desired,
     observed: &Observed,
-    strangers: &Strangers,
+    old_ca_nodes: &OldCaNodes,
     assumed: &BTreeSet<NodeName>,
     now: Timestamp,
 ) -> Plan {
     let mut draft = Draft::new(desired, observed, now);
-    for (node, reason) in &strangers.unread {
+    for (node, reason) in &old_ca_nodes.unreachable {
         let reason = FailureReason::LostKeyring { message: reason.clone() };
-        draft.set_aside(node, reason, observed.taken_at, Area::Boot);
+        draft.fail_node(node, reason, observed.taken_at, FailureArea::Boot);
     }
-    let mut recovery = Recovery { draft, strangers, assumed };
+    let mut recovery = Recovery { draft, old_ca_nodes, assumed };
     let masters = recovery.masters();
     recovery.agents(masters);
     recovery.draft.finish()
 }
 
-/// How far a part of the nodes is.
+/// The recovery state of a node or of a set of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
-    Well,
-    Settling,
-    Stuck,
+enum RecoveryState {
+    Healthy,
+    Recovering,
+    Stalled,
 }
 
 struct Recovery<'a> {
     draft: Draft<'a>,
-    strangers: &'a Strangers,
+    old_ca_nodes: &'a OldCaNodes,
     assumed: &'a BTreeSet<NodeName>,
 }
 
 impl<'a> Recovery<'a> {
-    fn masters(&mut self) -> Standing {
-        let (left, mut standing) = self.survey(|role| role == Role::Master);
-        let all = standing.iter().map(|(_, standing)| *standing).max().unwrap_or(Standing::Well);
-        standing.retain(|(_, standing)| *standing != Standing::Well);
-        let mut before = standing.first().map(|(node, _)| *node);
+    fn masters(&mut self) -> RecoveryState {
+        let (left, mut states) = self.classify(|role| role == Role::Master);
+        let all = states.iter().map(|(_, states)| *states).max().unwrap_or(RecoveryState::Healthy);
+        states.retain(|(_, states)| *states != RecoveryState::Healthy);
+        let mut before = states.first().map(|(node, _)| *node);
         for (name, node) in &left {
             match before {
-                None => self.readmit(name, node),
+                None => self.reenroll(name, node),
                 Some(before) => self.wait_for(
                     name,
                     WaitReason::RecoveredNode { node: before.clone() },
-                    all != Standing::Stuck,
+                    all != RecoveryState::Stalled,
                 ),
             }
             before = before.or(Some(name));
         }
-        let given_up = left.first().is_some_and(|(name, _)| self.draft.has_given_up(&step_id(name)));
-        match (left.is_empty(), given_up) {
+        let has_failed =
+            left.first().is_some_and(|(name, _)| self.draft.has_failed_permanently(&step_id(name)));
+        match (left.is_empty(), has_failed) {
             (true, _) => all,
-            (false, true) => Standing::Stuck,
-            (false, false) => all.max(Standing::Settling),
+            (false, true) => RecoveryState::Stalled,
+            (false, false) => all.max(RecoveryState::Recovering),
         }
     }
 
-    fn agents(&mut self, masters: Standing) {
-        let (left, standing) = self.survey(|role| role != Role::Master);
-        let settling = standing.iter().filter(|(_, standing)| *standing == Standing::Settling).count();
-        let mut room = (self.draft.desired.limits.agents_at_once as usize).saturating_sub(settling);
+    fn agents(&mut self, masters: RecoveryState) {
+        let (left, states) = self.classify(|role| role != Role::Master);
+        let recovering = states.iter().filter(|(_, states)| *states == RecoveryState::Recovering).count();
+        let mut free_slots = (self.draft.desired.limits.max_unavailable as usize).saturating_sub(recovering);
         for (name, node) in &left {
-            if masters != Standing::Well {
-                self.wait_for(name, WaitReason::RecoveredMasters, masters != Standing::Stuck);
-            } else if room > 0 {
-                self.readmit(name, node);
-                room -= usize::from(!self.draft.has_given_up(&step_id(name)));
+            if masters != RecoveryState::Healthy {
+                self.wait_for(name, WaitReason::RecoveredMasters, masters != RecoveryState::Stalled);
+            } else if free_slots > 0 {
+                self.reenroll(name, node);
+                free_slots -= usize::from(!self.draft.has_failed_permanently(&step_id(name)));
             } else {
                 self.wait_for(name, WaitReason::RecoveredAgents, true);
             }
         }
     }
 
-    /// The nodes that are still to be admitted anew, and how the others are.
-    #[expect(clippy::type_complexity, reason = "two lists that are made in one pass and taken apart at once")]
-    fn survey(
+    /// The nodes that still need to be re-enrolled, and the recovery state of the others.
+    #[expect(
+        clippy::type_complexity,
+        reason = "both lists are built in one pass and destructured by the caller"
+    )]
+    fn classify(
         &mut self,
-        of: impl Fn(Role) -> bool,
-    ) -> (Vec<(&'a NodeName, &'a DesiredNode)>, Vec<(&'a NodeName, Standing)>) {
+        has_role: impl Fn(Role) -> bool,
+    ) -> (Vec<(&'a NodeName, &'a DesiredNode)>, Vec<(&'a NodeName, RecoveryState)>) {
         let (desired, observed) = (self.draft.desired, self.draft.observed);
-        let (mut left, mut standing) = (Vec::new(), Vec::new());
-        for (name, node) in desired.nodes.iter().filter(|(_, node)| of(node.role)) {
-            let seen = observed.nodes.get(name);
-            let over = seen.is_some_and(|seen| seen.enrolled_at.is_some());
-            let machine = observed.resources.get(&node.machine).and_then(|seen| seen.machine.as_ref());
-            if self.strangers.known.contains_key(name) && !over {
+        let (mut left, mut states) = (Vec::new(), Vec::new());
+        for (name, node) in desired.nodes.iter().filter(|(_, node)| has_role(node.role)) {
+            let observation = observed.nodes.get(name);
+            let reenrolled = observation.is_some_and(|observation| observation.enrolled_at.is_some());
+            let machine =
+                observed.resources.get(&node.machine).and_then(|observation| observation.machine.as_ref());
+            if self.old_ca_nodes.reachable.contains_key(name) && !reenrolled {
                 left.push((name, node));
             } else if self.assumed.contains(name) {
-                standing.push((name, Standing::Well));
+                states.push((name, RecoveryState::Healthy));
             } else if machine.is_some_and(|machine| machine.power == PowerState::On)
-                && !self.strangers.unread.contains_key(name)
+                && !self.old_ca_nodes.unreachable.contains_key(name)
             {
-                standing.push((name, self.settle(name, seen)));
+                states.push((name, self.await_health(name, observation)));
             }
         }
-        (left, standing)
+        (left, states)
     }
 
-    fn settle(&mut self, name: &NodeName, seen: Option<&NodeSeen>) -> Standing {
+    fn await_health(&mut self, name: &NodeName, observation: Option<&ObservedNode>) -> RecoveryState {
         let nothing = BTreeSet::new();
-        let before = self.strangers.known.get(name).unwrap_or(&nothing);
-        let Some(last_seen) = not_well(seen, before) else { return Standing::Well };
+        let before = self.old_ca_nodes.reachable.get(name).unwrap_or(&nothing);
+        let Some(last_seen) = unhealthy_reason(observation, before) else { return RecoveryState::Healthy };
         let observed = self.draft.observed;
         let listening = observed.listening_since();
-        let since = seen.and_then(|seen| seen.enrolled_at).unwrap_or(listening);
+        let since = observation.and_then(|observation| observation.enrolled_at).unwrap_or(listening);
         let waits_for = WaitReason::RecoveredComponents;
         let subject = Subject::Agent { node: name.clone() };
         let reason =
             FailureReason::UnhealthyAfterRecovery { node: name.clone(), last_seen: last_seen.clone() };
         let wait = Wait { subject, waits_for, last_seen, since, node: Some(name.clone()) };
-        if self.draft.overdue(since, self.draft.desired.limits.settle_seconds) {
-            self.draft.set_aside(name, reason, since, Area::Platform);
-            self.draft.blocked_by_debt(wait);
-            return Standing::Stuck;
+        if self.draft.overdue(since, self.draft.desired.limits.ready_seconds) {
+            self.draft.fail_node(name, reason, since, FailureArea::Platform);
+            self.draft.stall(wait);
+            return RecoveryState::Stalled;
         }
         self.draft.wait(wait);
-        Standing::Settling
+        RecoveryState::Recovering
     }
 
-    fn readmit(&mut self, name: &NodeName, node: &DesiredNode) {
-        let machine = self.draft.observed.resources.get(&node.machine).and_then(|seen| seen.machine.as_ref());
+    fn reenroll(&mut self, name: &NodeName, node: &DesiredNode) {
+        let machine = self
+            .draft
+            .observed
+            .resources
+            .get(&node.machine)
+            .and_then(|observation| observation.machine.as_ref());
         let Some(address) = machine.and_then(|machine| machine.public_address.or(machine.address)) else {
             return self.wait_for(name, WaitReason::RecoveryAddress, false);
         };
-        let action = Action::Readmit { node: name.clone(), address };
+        let action = Action::Reenroll { node: name.clone(), address };
         self.draft.step(action, StepReason::LostKeyring);
     }
 
-    fn wait_for(&mut self, name: &NodeName, waits_for: WaitReason, hope: bool) {
+    fn wait_for(&mut self, name: &NodeName, waits_for: WaitReason, can_progress: bool) {
         let wait = Wait {
             subject: step_id(name).into(),
             waits_for,
@@ -181,22 +199,25 @@ impl<'a> Recovery<'a> {
             since: self.draft.observed.taken_at,
             node: Some(name.clone()),
         };
-        self.draft.wait_in_hope(wait, hope);
+        self.draft.wait_or_stall(wait, can_progress);
     }
 }
 
 fn step_id(name: &NodeName) -> StepId {
-    StepId::Readmit { node: name.clone() }
+    StepId::Reenroll { node: name.clone() }
 }
 
-/// What is still missing on a node that has changed over; `None` if nothing is.
-fn not_well(seen: Option<&NodeSeen>, before: &BTreeSet<ComponentName>) -> Option<String> {
-    let heard = seen.and_then(|seen| Some((seen.enrolled_at, seen.heard.as_ref()?)));
-    let Some((enrolled_at, heard)) = heard else { return Some("its agent is not heard yet".to_owned()) };
-    if enrolled_at.is_some_and(|at| heard.at < at) {
-        return Some("its agent has not been heard since".to_owned());
+/// Why a re-enrolled node is not healthy yet, or `None` if it is.
+fn unhealthy_reason(observation: Option<&ObservedNode>, before: &BTreeSet<ComponentName>) -> Option<String> {
+    let heartbeat =
+        observation.and_then(|observation| Some((observation.enrolled_at, observation.heartbeat.as_ref()?)));
+    let Some((enrolled_at, heartbeat)) = heartbeat else {
+        return Some("its agent has not connected yet".to_owned());
+    };
+    if enrolled_at.is_some_and(|at| heartbeat.at < at) {
+        return Some("its agent has not connected since it was re-enrolled".to_owned());
     }
-    let status = &heard.status;
+    let status = &heartbeat.status;
     if let Some(problem) = &status.problem {
         return Some(problem.clone());
     }
@@ -204,7 +225,7 @@ fn not_well(seen: Option<&NodeSeen>, before: &BTreeSet<ComponentName>) -> Option
         if component.phase != Phase::Healthy {
             return Some(format!("{name} is {}", component.phase));
         }
-        // What the agent before it found says nothing of the new keys.
+        // Check results from before the agent restarted do not prove that the new keys work.
         let old = component.checks.iter().find(|(_, result)| result.at < status.started_at);
         old.map(|(check, _)| format!("check `{check}` of {name} has not been run again yet"))
     })

@@ -6,45 +6,48 @@ use std::collections::BTreeSet;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, NodeName, Role};
 
-use crate::cluster::nodes::{Standings, blobs_of, stored_blobs};
-use crate::cluster::readiness::Depot;
+use crate::cluster::nodes::{NodeStates, blobs_of, stored_blobs};
+use crate::cluster::readiness::UploadOutlook;
 use crate::draft::Draft;
 use crate::plan::{Action, StepId, StepReason};
 
-pub(crate) fn plan(draft: &mut Draft<'_>, standings: &Standings<'_>) -> Depot {
-    let wanted = wanted(draft);
-    let masters = || standings.iter().filter(|(_, s)| s.node.role == Role::Master && !s.set_aside);
-    let mut heard: Vec<_> = masters().filter_map(|(name, s)| Some((*name, s, s.heard?))).collect();
-    let awaited = masters().count() > heard.len();
-    let given_up: Vec<StepId> =
-        heard.iter().map(|(name, ..)| step_id(name)).filter(|id| draft.has_given_up(id)).collect();
-    // Whoever was filled so far is filled on: a master that comes later takes from it.
-    heard.sort_by_key(|(name, standing, heard)| {
-        let held: BTreeSet<&Digest> = blobs_of(standing).collect();
-        let held = wanted.iter().filter(|blob| held.contains(&blob.digest)).count();
-        (given_up.contains(&step_id(name)), Reverse(held), heard.status.started_at, *name)
+pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> UploadOutlook {
+    let required = required_blobs(draft);
+    let masters = || node_states.iter().filter(|(_, s)| s.node.role == Role::Master && !s.failed);
+    let mut reachable: Vec<_> = masters().filter_map(|(name, s)| Some((*name, s, s.heartbeat?))).collect();
+    let any_unreachable = masters().count() > reachable.len();
+    let failed: Vec<StepId> = reachable
+        .iter()
+        .map(|(name, ..)| step_id(name))
+        .filter(|id| draft.has_failed_permanently(id))
+        .collect();
+    // Prefer the master that already has the most blobs. Other masters download from it.
+    reachable.sort_by_key(|(name, node_state, reachable)| {
+        let stored: BTreeSet<&Digest> = blobs_of(node_state).collect();
+        let stored = required.iter().filter(|blob| stored.contains(&blob.digest)).count();
+        (failed.contains(&step_id(name)), Reverse(stored), reachable.status.started_at, *name)
     });
-    let held = stored_blobs(standings);
-    let missing: Vec<Blob> = wanted.iter().filter(|blob| !held.contains(&blob.digest)).cloned().collect();
+    let stored = stored_blobs(node_states);
+    let missing: Vec<Blob> = required.iter().filter(|blob| !stored.contains(&blob.digest)).cloned().collect();
     if missing.is_empty() {
-        return Depot::Hopeful;
+        return UploadOutlook::CanProgress;
     }
-    let stuck = !awaited && given_up.len() == heard.len();
-    if let Some((name, ..)) = heard.first() {
-        let reason = StepReason::MissingArtifacts { missing: missing.len(), total: wanted.len() };
-        let action = Action::Fill { node: (*name).clone(), blobs: missing.clone() };
+    let stuck = !any_unreachable && failed.len() == reachable.len();
+    if let Some((name, ..)) = reachable.first() {
+        let reason = StepReason::MissingArtifacts { missing: missing.len(), total: required.len() };
+        let action = Action::Upload { node: (*name).clone(), blobs: missing.clone() };
         draft.step(action, reason);
     }
-    if stuck { Depot::Stuck } else { Depot::Hopeful }
+    if stuck { UploadOutlook::Stalled } else { UploadOutlook::CanProgress }
 }
 
 fn step_id(node: &NodeName) -> StepId {
-    StepId::Fill { node: node.clone() }
+    StepId::Upload { node: node.clone() }
 }
 
-/// Every bundle, in boot order, the agent's own first, since new nodes ask for it before anything else; and what is to be
-/// restored.
-fn wanted(draft: &Draft<'_>) -> Vec<Blob> {
+/// The blobs to upload: the agent binary first, because new nodes need it first, then the bundles in boot
+/// order, then the snapshots to restore.
+fn required_blobs(draft: &Draft<'_>) -> Vec<Blob> {
     let renderer = &draft.desired.renderer;
     let mut names: Vec<_> = renderer.names().collect();
     names.sort_by_key(|name| (renderer.wave(name), *name));

@@ -9,156 +9,169 @@ use castrum_config::render::Renderer;
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::Phase;
 
-use crate::cluster::nodes::{self, Held};
-use crate::cluster::readiness::{Survey, waits};
+use crate::cluster::nodes::{self, ReachableNode};
+use crate::cluster::readiness::{ClusterReadiness, start_wait_reason};
 use crate::draft::{Draft, Wait};
-use crate::plan::{Area, FailureReason, Subject, WaitReason};
+use crate::plan::{FailureArea, FailureReason, Subject, WaitReason};
 use crate::safety::crash_loop;
-use crate::safety::progress::Hope;
+use crate::safety::progress::ProgressAnalysis;
 
-/// The components of a node that are open, in boot order; the others are recorded as waiting.
-pub(super) fn open<'a>(
+/// The components to enable on a node, in boot order. Records a wait for each of the others.
+pub(super) fn enabled_components<'a>(
     draft: &mut Draft<'a>,
-    survey: &Survey<'_>,
-    hope: &Hope<'_>,
-    held: &Held<'_>,
+    readiness: &ClusterReadiness<'_>,
+    progress: &ProgressAnalysis<'_>,
+    live: &ReachableNode<'_>,
 ) -> Vec<&'a ComponentName> {
     let desired = draft.desired;
-    let mut open = Vec::new();
-    for name in &desired.carried[&held.standing.node.role] {
-        if nodes::is_open(held.standing, name) {
-            open.push(name);
+    let mut enabled = Vec::new();
+    for name in &desired.role_components[&live.node_state.node.role] {
+        if nodes::is_enabled(live.node_state, name) {
+            enabled.push(name);
             continue;
         }
-        let founder = desired.state.bootstrap_nodes().get(name);
-        let waits = waits(draft, survey, held, name).or_else(|| match founder {
-            _ if !desired.renderer.has_membership(name) || founder == Some(held.name) => None,
+        let bootstrap_node = desired.state.bootstrap_nodes().get(name);
+        let waits = start_wait_reason(draft, readiness, live, name).or_else(|| match bootstrap_node {
+            _ if !desired.renderer.has_membership(name) || bootstrap_node == Some(live.name) => None,
             None => Some(WaitReason::BootstrapNode { component: name.clone() }),
-            Some(_) if survey.is_founded(name) => None,
-            Some(founder) => Some(WaitReason::Bootstrap { component: name.clone(), node: founder.clone() }),
+            Some(_) if readiness.is_bootstrapped(name) => None,
+            Some(bootstrap_node) => {
+                Some(WaitReason::Bootstrap { component: name.clone(), node: bootstrap_node.clone() })
+            }
         });
         match waits {
-            None => open.push(name),
+            None => enabled.push(name),
             Some(waits_for) => {
                 let wait = Wait {
-                    subject: Subject::Component { component: name.clone(), node: held.name.clone() },
-                    last_seen: last_seen(&desired.renderer, held, desired.renderer.requires(name)),
+                    subject: Subject::Component { component: name.clone(), node: live.name.clone() },
+                    last_seen: last_seen(&desired.renderer, live, desired.renderer.requires(name)),
                     waits_for,
-                    since: since(survey, desired.renderer.requires(name)).max(held.heard.status.started_at),
-                    node: Some(held.name.clone()),
+                    since: since(readiness, desired.renderer.requires(name))
+                        .max(live.heartbeat.status.started_at),
+                    node: Some(live.name.clone()),
                 };
-                draft.wait_in_hope(wait, !hope.is_hopeless(name, held.name));
+                draft.wait_or_stall(wait, !progress.is_component_stalled(name, live.name));
             }
         }
     }
-    open
+    enabled
 }
 
-fn since(survey: &Survey<'_>, requires: &BTreeSet<ComponentName>) -> Timestamp {
-    requires.iter().map(|name| survey.since(name)).max().unwrap_or_default()
+fn since(readiness: &ClusterReadiness<'_>, requires: &BTreeSet<ComponentName>) -> Timestamp {
+    requires.iter().map(|name| readiness.since(name)).max().unwrap_or_default()
 }
 
-fn last_seen(renderer: &Renderer, held: &Held<'_>, requires: &BTreeSet<ComponentName>) -> String {
-    let here = requires.iter().filter_map(|name| Some((name, held.heard.status.components.get(name)?)));
-    let seen: Vec<_> = here.map(|(name, status)| nodes::describe(renderer, name, status)).collect();
-    if seen.is_empty() {
-        format!("{} is at generation {}", held.name, held.heard.status.generation)
+fn last_seen(renderer: &Renderer, live: &ReachableNode<'_>, requires: &BTreeSet<ComponentName>) -> String {
+    let here = requires.iter().filter_map(|name| Some((name, live.heartbeat.status.components.get(name)?)));
+    let descriptions: Vec<_> = here.map(|(name, status)| nodes::describe(renderer, name, status)).collect();
+    if descriptions.is_empty() {
+        format!("{} is at generation {}", live.name, live.heartbeat.status.generation)
     } else {
-        seen.join("; ")
+        descriptions.join("; ")
     }
 }
 
-/// Records what a node has yet to reach, and sets aside what took too long.
-pub(super) fn await_health(draft: &mut Draft<'_>, held: &Held<'_>, open: &[&ComponentName], went_back: bool) {
-    if let Some(given_up) = nodes::given_up(draft.desired, held.heard) {
+/// Records waits for a node's manifest and unhealthy components, and failures for those that timed out.
+pub(super) fn await_health(
+    draft: &mut Draft<'_>,
+    live: &ReachableNode<'_>,
+    enabled: &[&ComponentName],
+    rolled_back: bool,
+) {
+    if let Some(failed_update) = nodes::failed_agent_update(draft.desired, live.heartbeat) {
         let reason = FailureReason::AgentRolledBack {
-            node: held.name.clone(),
-            agent: given_up.agent.clone(),
-            message: given_up.reason.clone(),
+            node: live.name.clone(),
+            agent: failed_update.agent.clone(),
+            message: failed_update.reason.clone(),
         };
         let wait = Wait {
-            subject: Subject::AgentUpdate { node: held.name.clone() },
+            subject: Subject::AgentUpdate { node: live.name.clone() },
             waits_for: WaitReason::WorkingAgent,
             last_seen: reason.to_string(),
-            since: held.heard.at,
-            node: Some(held.name.clone()),
+            since: live.heartbeat.at,
+            node: Some(live.name.clone()),
         };
-        draft.fail(wait, reason, Area::Platform);
+        draft.fail(wait, reason, FailureArea::Platform);
     }
-    let told = !went_back && await_manifest(draft, held);
-    await_agent(draft, held, told);
-    for name in open {
-        let status = held.heard.status.components.get(*name);
+    let already_failed = !rolled_back && await_manifest(draft, live);
+    await_agent(draft, live, already_failed);
+    for name in enabled {
+        let status = live.heartbeat.status.components.get(*name);
         if status.is_some_and(|status| status.phase == Phase::Healthy) {
             continue;
         }
-        let since = nodes::awaited_since(held.standing, name, draft.now);
+        let since = nodes::waiting_since(live.node_state, name, draft.now);
         let wait = Wait {
-            subject: Subject::Component { component: (*name).clone(), node: held.name.clone() },
+            subject: Subject::Component { component: (*name).clone(), node: live.name.clone() },
             waits_for: WaitReason::Checks { component: (*name).clone() },
             last_seen: status.map_or_else(
-                || "the agent has not begun with it".to_owned(),
+                || "the agent has not started the component yet".to_owned(),
                 |s| nodes::describe(&draft.desired.renderer, name, s),
             ),
             since,
-            node: Some(held.name.clone()),
+            node: Some(live.name.clone()),
         };
-        let crashing = crash_loop::since(draft, held.standing, name);
+        let crashing = crash_loop::crashing_since(draft, live.node_state, name);
         if crashing.is_some_and(|since| draft.overdue(since, crash_loop::GRACE_SECONDS))
-            || draft.overdue(since, nodes::settle_seconds(draft.desired, held.heard))
+            || draft.overdue(since, nodes::ready_timeout_seconds(draft.desired, live.heartbeat))
         {
             let reason = FailureReason::Unhealthy {
                 component: (*name).clone(),
-                node: held.name.clone(),
+                node: live.name.clone(),
                 last_seen: wait.last_seen.clone(),
             };
-            draft.fail(wait, reason, Area::Platform);
+            draft.fail(wait, reason, FailureArea::Platform);
         } else {
             draft.wait(wait);
         }
     }
 }
 
-/// What a node says is only then of the manifest that the masters hold for it when it has taken that up. Whether it should have
-/// by now, and that is told as debt.
-fn await_manifest(draft: &mut Draft<'_>, held: &Held<'_>) -> bool {
-    let Some(published) = held.standing.awaited() else { return false };
-    let (status, since) = (&held.heard.status, held.published_at().unwrap_or(draft.now));
+/// Waits for the node to apply its published manifest, since its status describes an older one until then.
+/// Returns whether the wait timed out and was recorded as a failure.
+fn await_manifest(draft: &mut Draft<'_>, live: &ReachableNode<'_>) -> bool {
+    let Some(published) = live.node_state.pending_manifest() else { return false };
+    let (status, since) = (&live.heartbeat.status, live.published_at().unwrap_or(draft.now));
     let wait = Wait {
-        subject: Subject::Agent { node: held.name.clone() },
+        subject: Subject::Agent { node: live.name.clone() },
         waits_for: WaitReason::Manifest { generation: published.generation },
-        last_seen: format!("it is at generation {}", status.generation),
+        last_seen: format!("the node is at generation {}", status.generation),
         since,
-        node: Some(held.name.clone()),
+        node: Some(live.name.clone()),
     };
-    let overdue = draft.overdue(since, draft.desired.limits.settle_seconds);
+    let overdue = draft.overdue(since, draft.desired.limits.ready_seconds);
     if overdue {
         let reason = FailureReason::ManifestTimeout {
-            node: held.name.clone(),
+            node: live.name.clone(),
             generation: published.generation,
             message: status.problem.clone(),
         };
-        draft.debt(wait.subject.clone(), reason, since, Area::Platform);
+        draft.add_failure(wait.subject.clone(), reason, since, FailureArea::Platform);
     }
-    draft.wait_in_hope(wait, !overdue);
+    draft.wait_or_stall(wait, !overdue);
     overdue
 }
 
-/// An agent that says that it cannot go on is waited for as long as anything else on its node; `told` if that is debt already.
-fn await_agent(draft: &mut Draft<'_>, held: &Held<'_>, told: bool) {
-    let Some(problem) = &held.heard.status.problem else { return };
-    let since = held.standing.seen.and_then(|seen| seen.troubled_since).unwrap_or(held.heard.at);
+/// Waits up to the ready timeout for a problem that the agent reports. `already_failed` avoids a second
+/// failure for the same node.
+fn await_agent(draft: &mut Draft<'_>, live: &ReachableNode<'_>, already_failed: bool) {
+    let Some(problem) = &live.heartbeat.status.problem else { return };
+    let since = live
+        .node_state
+        .observed
+        .and_then(|observation| observation.problem_since)
+        .unwrap_or(live.heartbeat.at);
     let wait = Wait {
-        subject: Subject::Agent { node: held.name.clone() },
+        subject: Subject::Agent { node: live.name.clone() },
         waits_for: WaitReason::AgentProblem,
         last_seen: problem.clone(),
         since,
-        node: Some(held.name.clone()),
+        node: Some(live.name.clone()),
     };
-    let overdue = draft.overdue(since, draft.desired.limits.settle_seconds);
-    if overdue && !told {
-        let reason = FailureReason::AgentProblem { node: held.name.clone(), message: problem.clone() };
-        draft.debt(wait.subject.clone(), reason, since, Area::Platform);
+    let overdue = draft.overdue(since, draft.desired.limits.ready_seconds);
+    if overdue && !already_failed {
+        let reason = FailureReason::AgentProblem { node: live.name.clone(), message: problem.clone() };
+        draft.add_failure(wait.subject.clone(), reason, since, FailureArea::Platform);
     }
-    draft.wait_in_hope(wait, !(overdue || told));
+    draft.wait_or_stall(wait, !(overdue || already_failed));
 }

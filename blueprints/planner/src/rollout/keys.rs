@@ -2,143 +2,153 @@
 //!
 //! Signing changes nothing on a node. New certificates and trust roots arrive with the next manifest, which follows the schedule.
 
-use castrum_model::keys::Stage;
+use castrum_model::keys::RotationStage;
 use castrum_model::names::{ComponentName, NodeName};
-use castrum_model::planted;
 use castrum_model::status::{CertificateUse, Phase};
 
 use crate::cluster::nodes::{
-    Held, Prospect, Prospects, Standing, Standings, how, is_after_end, is_equipped, is_well,
+    NodeState, NodeStates, NodeUpdate, NodeUpdates, ReachableNode, describe_health, has_desired_credentials,
+    is_ready, needs_expired_certificate_replaced,
 };
 use crate::desired::Desired;
 use crate::draft::{Draft, Wait};
-use crate::plan::{Action, Area, FailureReason, StepId, StepReason, Subject, WaitReason};
-use crate::safety::progress::Hope;
+use crate::plan::{Action, FailureArea, FailureReason, StepId, StepReason, Subject, WaitReason};
+use crate::safety::progress::ProgressAnalysis;
 
-/// Whether a change restarts what runs with a certificate that has ended: nobody talks to that, so that it interrupts nothing
-/// and waits for nobody. As long as a quorum store serves there, or all does, it waits for its turn.
-pub(super) fn interrupts_nothing(desired: &Desired, held: &Held<'_>, differing: &[&ComponentName]) -> bool {
-    let status = &held.heard.status;
+/// Whether the change only restarts components that are already down because their certificate expired, so
+/// that it need not wait for its turn. It must wait if a quorum store, or every changed component, is still
+/// healthy.
+pub(super) fn interrupts_nothing(
+    desired: &Desired,
+    live: &ReachableNode<'_>,
+    differing: &[&ComponentName],
+) -> bool {
+    let status = &live.heartbeat.status;
     let serves = |name: &ComponentName| {
         status.components.get(name).is_some_and(|component| component.phase == Phase::Healthy)
     };
-    is_after_end(desired, held.name, Some(held.heard))
+    needs_expired_certificate_replaced(desired, live.name, Some(live.heartbeat))
         && differing.iter().any(|name| !serves(name))
         && !differing.iter().any(|name| desired.renderer.is_quorum(name) && serves(name))
 }
 
-/// Signs what is due anew, also for nodes that are not heard: those whose certificate has ended cannot be.
-pub(crate) fn renew(draft: &mut Draft<'_>, standings: &Standings<'_>) {
+/// Renews the certificates that are due, also for unreachable nodes: a node with an expired certificate
+/// cannot connect.
+pub(crate) fn renew(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     let (keys, now) = (&draft.desired.keys, draft.now);
-    // Components go on with what they were given before the keyring was lost, which ends earlier.
-    let is_due = |standing: &Standing<'_>| {
-        let shown =
-            standing.heard.and_then(|heard| heard.status.certificates.get(&CertificateUse::Components));
-        shown.is_some_and(|held| held.from.plus(held.until.since(held.from) / 3 * 2) <= now)
+    // Components keep their certificates from the lost keyring, which expire earlier.
+    let is_due = |node_state: &NodeState<'_>| {
+        let shown = node_state
+            .heartbeat
+            .and_then(|heartbeat| heartbeat.status.certificates.get(&CertificateUse::Components));
+        shown.is_some_and(|validity| validity.from.plus(validity.until.since(validity.from) / 3 * 2) <= now)
     };
-    if keys.await_rotation() && standings.values().any(is_due) {
+    if keys.needs_rotation() && node_states.values().any(is_due) {
         let reason = FailureReason::LostKeyringCertificates;
-        draft.debt(Subject::Certificates, reason, draft.observed.taken_at, Area::Platform);
+        draft.add_failure(Subject::Certificates, reason, draft.observed.taken_at, FailureArea::Platform);
     }
-    for (name, standing) in standings {
-        let Some(cause) = draft.desired.keys.due(name, draft.now) else { continue };
-        let Some(address) = standing.address else { continue };
+    for (name, node_state) in node_states {
+        let Some(cause) = draft.desired.keys.renewal_due(name, draft.now) else { continue };
+        let Some(address) = node_state.address else { continue };
         let action = Action::Renew { node: (*name).clone(), address };
         draft.step(action, StepReason::Renewal { cause });
     }
 }
 
-/// Takes a rotation one stage further when nobody lacks anything of this one. Who is away holds it up.
-pub(super) fn turn(
+/// Advances the key rotation once every node has reached the current stage. An unreachable node blocks it.
+pub(super) fn advance_rotation(
     draft: &mut Draft<'_>,
-    standings: &Standings<'_>,
-    hope: &Hope<'_>,
-    prospects: &Prospects<'_>,
+    node_states: &NodeStates<'_>,
+    progress: &ProgressAnalysis<'_>,
+    updates: &NodeUpdates<'_>,
 ) {
     let (desired, from) = (draft.desired, draft.desired.keys.stage);
-    if from == Stage::Steady {
+    if from == RotationStage::Steady {
         return;
     }
 
-    // Each node that is behind waits by itself, in hope or not; that it is behind brings nothing more.
-    let (goes_on, mut behind) = (draft.goes_on(), false);
-    for (name, standing) in standings {
-        let Some(last_seen) = lacking(desired, name, standing, prospects.get(name)) else { continue };
+    // Each lagging node already has its own wait. These waits must not keep an otherwise stalled run alive.
+    let (can_progress, mut behind) = (draft.can_progress(), false);
+    for (name, node_state) in node_states {
+        let Some(last_seen) = lag_reason(desired, name, node_state, updates.get(name)) else { continue };
         behind = true;
-        let silent = standing.heard.is_none();
+        let unreachable = node_state.heartbeat.is_none();
         let wait = Wait {
-            subject: StepId::TurnKeys { from }.into(),
-            waits_for: WaitReason::KeyRotation { node: (*name).clone(), stage: from, reachable: !silent },
+            subject: StepId::AdvanceKeyRotation { from }.into(),
+            waits_for: WaitReason::KeyRotation {
+                node: (*name).clone(),
+                stage: from,
+                reachable: !unreachable,
+            },
             last_seen,
             since: draft.observed.taken_at,
             node: Some((*name).clone()),
         };
-        let failed = prospects.get(name).is_some_and(|prospect| prospect.failed.is_some());
-        draft.wait_in_hope(wait, goes_on && !failed && (silent || !hope.is_stuck(name)));
+        let failed = updates.get(name).is_some_and(|update| update.failed.is_some());
+        draft.wait_or_stall(wait, can_progress && !failed && (unreachable || !progress.is_stuck(name)));
     }
     if behind {
         return;
     }
     let reason = match from {
-        Stage::Overlap => StepReason::NewKeysTrusted,
-        Stage::Steady | Stage::Reissue => StepReason::CertificatesReissued,
+        RotationStage::Overlap => StepReason::NewKeysTrusted,
+        RotationStage::Steady | RotationStage::Reissue => StepReason::CertificatesReissued,
     };
-    draft.step(Action::TurnKeys { from }, reason);
+    draft.step(Action::AdvanceKeyRotation { from }, reason);
 }
 
-/// Records that a node has yet to show and trust what its manifest says.
-pub(super) fn await_it(draft: &mut Draft<'_>, held: &Held<'_>) {
-    if held.standing.awaited().is_some() || is_equipped(draft.desired, held.name, &held.heard.status) {
+/// Records a wait if the node has not applied the keys in its manifest.
+pub(super) fn await_new_keys(draft: &mut Draft<'_>, live: &ReachableNode<'_>) {
+    if live.node_state.pending_manifest().is_some()
+        || has_desired_credentials(draft.desired, live.name, &live.heartbeat.status)
+    {
         return;
     }
-    let since = held.published_at().unwrap_or(draft.now);
+    let since = live.published_at().unwrap_or(draft.now);
     let wait = Wait {
-        subject: Subject::Keys { node: held.name.clone() },
+        subject: Subject::Keys { node: live.name.clone() },
         waits_for: WaitReason::AgentRestart,
-        last_seen: held
-            .heard
+        last_seen: live
+            .heartbeat
             .status
             .problem
             .clone()
-            .unwrap_or_else(|| "it runs with those before".to_owned()),
+            .unwrap_or_else(|| "the agent still uses the previous keys".to_owned()),
         since,
-        node: Some(held.name.clone()),
+        node: Some(live.name.clone()),
     };
-    if !draft.overdue(since, draft.desired.limits.settle_seconds) {
+    if !draft.overdue(since, draft.desired.limits.ready_seconds) {
         return draft.wait(wait);
     }
     let reason = FailureReason::KeysTimeout { last_seen: wait.last_seen.clone() };
-    draft.fail(wait, reason, Area::Platform);
+    draft.fail(wait, reason, FailureArea::Platform);
 }
 
-/// What a node lacks of the stage that the keys are in; `None` if nothing.
-fn lacking(
+/// Why the node has not reached the current rotation stage, or `None` if it has.
+fn lag_reason(
     desired: &Desired,
     name: &NodeName,
-    standing: &Standing<'_>,
-    prospect: Option<&Prospect<'_>>,
+    node_state: &NodeState<'_>,
+    update: Option<&NodeUpdate<'_>>,
 ) -> Option<String> {
     let known = desired.keys.nodes.get(name);
-    // Who has neither a machine nor ever joined is told when it is made.
-    if standing.address.is_none() && standing.seen.is_none() && known.is_none() {
+    // A node that has no machine and never joined gets the current keys when it is created.
+    if node_state.address.is_none() && node_state.observed.is_none() && known.is_none() {
         return None;
     }
-    let Some(heard) = standing.heard else {
-        return (!planted!(TurnedUnheard)).then(|| "its agent is not heard".to_owned());
+    let Some(heartbeat) = node_state.heartbeat else {
+        return Some("its agent is unreachable".to_owned());
     };
-    if desired.keys.stage == Stage::Reissue && known.is_some_and(|known| !known.current) {
-        return Some("it shows a certificate of the old CA".to_owned());
+    if desired.keys.stage == RotationStage::Reissue && known.is_some_and(|known| !known.from_current_ca) {
+        return Some("it still has a certificate from the old CA".to_owned());
     }
-    if planted!(TurnedOnceGiven) && prospect.is_some_and(|prospect| prospect.given) {
+    let caught_up = update.is_some_and(|update| update.published && !update.is_behind());
+    let applied = update.is_some_and(|update| heartbeat.status.content.as_ref() == Some(&update.content));
+    if !has_desired_credentials(desired, name, &heartbeat.status) {
+        return Some("its agent has not restarted with the keys in its manifest".to_owned());
+    }
+    if caught_up && applied && is_ready(desired, node_state) {
         return None;
     }
-    let caught_up = prospect.is_some_and(|prospect| prospect.given && !prospect.is_behind());
-    let taken_up = prospect.is_some_and(|prospect| heard.status.content.as_ref() == Some(&prospect.content));
-    if !is_equipped(desired, name, &heard.status) {
-        return Some("its agent was not started with what its manifest says of keys".to_owned());
-    }
-    if caught_up && taken_up && is_well(desired, standing) {
-        return None;
-    }
-    Some(how(&desired.renderer, heard))
+    Some(describe_health(&desired.renderer, heartbeat))
 }

@@ -15,122 +15,135 @@ mod schedule;
 use std::collections::BTreeMap;
 
 use castrum_config::render::{ClusterContext, NodeContext, RenderError, Rendered};
-use castrum_model::manifest::MemberOrder;
+use castrum_model::manifest::MemberOperation;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role};
 
 use crate::cluster::members;
-use crate::cluster::nodes::{self, AgentChange, Held, Prospect, Prospects, Standing, Standings};
-use crate::cluster::readiness::{Depot, Survey};
+use crate::cluster::nodes::{
+    self, AgentChange, NodeState, NodeStates, NodeUpdate, NodeUpdates, ReachableNode,
+};
+use crate::cluster::readiness::{ClusterReadiness, UploadOutlook};
 use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::membership::bootstrap;
 use crate::safety::preflight;
-use crate::safety::progress::Hope;
+use crate::safety::progress::ProgressAnalysis;
 use crate::{membership, restore};
-use components::{await_health, open};
-use manifests::{Content, Own, RenderCache, context, masters};
-use publish::{is_late, publish, take_back};
-use schedule::turns;
+use components::{await_health, enabled_components};
+use manifests::{NodeFields, RenderCache, RenderedNode, context, masters};
+use publish::{has_stale_disruptive_manifest, publish, revoke_manifest};
+use schedule::schedule_updates;
 
 pub(crate) fn plan<'a>(
     draft: &mut Draft<'a>,
-    standings: &Standings<'a>,
-    depot: Depot,
-    leave: &[&'a ResourcePath],
+    node_states: &NodeStates<'a>,
+    uploads: UploadOutlook,
+    to_decommission: &[&'a ResourcePath],
     cache: &mut RenderCache,
 ) -> Result<(), RenderError> {
     let desired = draft.desired;
-    let masters = masters(desired, standings);
-    let expected = standings.values().filter(|s| s.node.role == Role::Master).count();
-    if masters.len() < expected && !members::are_pinned(desired)
-        || bootstrap::replace_founders(draft, standings)
+    let masters = masters(desired, node_states);
+    let expected = node_states.values().filter(|s| s.node.role == Role::Master).count();
+    if masters.len() < expected && !members::has_all_member_lists(desired)
+        || bootstrap::replace_bootstrap_nodes(draft, node_states)
     {
         return Ok(());
     }
-    let counted = standings.iter().filter(|(name, s)| members::is_counted(desired, name, s.node));
+    let counted = node_states.iter().filter(|(name, s)| members::is_listed_to_peers(desired, name, s.node));
     let contexts: Vec<NodeContext<'_>> = counted.filter_map(|(name, s)| context(desired, name, s)).collect();
-    let survey = Survey::of(draft, standings, depot);
-    cache.turn_to(desired, &masters, &contexts, &survey.restores);
-    let cluster = ClusterContext::new(&contexts).with_charters(desired.state.members());
+    let readiness = ClusterReadiness::new(draft, node_states, uploads);
+    cache.update_inputs(desired, &masters, &contexts, &readiness.restores);
+    let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
-    let hope = Hope::of(draft, standings, &survey);
-    bootstrap::found(draft, standings, &survey);
-    restore::follow_founders(draft, standings);
-    restore::follow_founders_within(draft, standings);
-    let mut heard_nodes = Vec::new();
-    let mut prospects = Prospects::new();
-    for (name, standing) in standings.iter().filter(|(name, s)| !replacement::is_outside(desired, name, s)) {
-        let Some(node) = context(desired, name, standing).filter(|_| standing.address.is_some()) else {
+    let progress = ProgressAnalysis::new(draft, node_states, &readiness);
+    bootstrap::choose_bootstrap_nodes(draft, node_states, &readiness);
+    restore::replace_lost_bootstrap_nodes(draft, node_states);
+    restore::replace_lost_dependent_bootstrap_nodes(draft, node_states);
+    let mut reachable_nodes = Vec::new();
+    let mut updates = NodeUpdates::new();
+    for (name, node_state) in
+        node_states.iter().filter(|(name, s)| !replacement::is_removed_master(desired, name, s))
+    {
+        let Some(node) = context(desired, name, node_state).filter(|_| node_state.address.is_some()) else {
             continue;
         };
-        let Some(heard) = standing.heard else {
-            if is_late(desired, standing) {
-                let content = cache.content(desired, &mut session, &node, &[], Own::default())?;
-                take_back(draft, standing, &content.manifest);
-            } else if let Some(open) = nodes::open_when_last_heard(draft, standing) {
-                let own = own(draft, standing, session.orders(desired.state.members(), &node)?);
-                let content = cache.content(desired, &mut session, &node, &open, own)?;
-                prospects.insert(name, prospect(desired, &survey, name, standing, &open, &content));
+        let Some(heartbeat) = node_state.heartbeat else {
+            if has_stale_disruptive_manifest(desired, node_state) {
+                let content = cache.content(desired, &mut session, &node, &[], NodeFields::default())?;
+                revoke_manifest(draft, node_state, &content.manifest);
+            } else if let Some(enabled) = nodes::last_enabled_components(draft, node_state) {
+                let fields = node_fields(
+                    draft,
+                    node_state,
+                    session.member_operations(desired.state.members(), &node)?,
+                );
+                let content = cache.content(desired, &mut session, &node, &enabled, fields)?;
+                updates.insert(name, node_update(desired, &readiness, name, node_state, &enabled, &content));
             }
             continue;
         };
-        let held = Held { name, standing, heard };
-        let open = open(draft, &survey, &hope, &held);
-        let own = own(draft, standing, session.orders(desired.state.members(), &node)?);
-        let content = cache.content(desired, &mut session, &node, &open, own)?;
-        prospects.insert(name, prospect(desired, &survey, name, standing, &open, &content));
-        heard_nodes.push((held, open, content));
+        let live = ReachableNode { name, node_state, heartbeat };
+        let enabled = enabled_components(draft, &readiness, &progress, &live);
+        let fields =
+            node_fields(draft, node_state, session.member_operations(desired.state.members(), &node)?);
+        let content = cache.content(desired, &mut session, &node, &enabled, fields)?;
+        updates.insert(name, node_update(desired, &readiness, name, node_state, &enabled, &content));
+        reachable_nodes.push((live, enabled, content));
     }
-    restore::plan(draft, standings, &hope, &survey.restores, &prospects);
-    let members_change = membership::plan(draft, standings, &hope, &survey);
-    replacement::plan(draft, standings, &hope, &prospects);
-    decommission::plan(draft, standings, &hope, leave);
-    decommission::take_back(draft, standings);
-    let turns = turns(draft, standings, &hope, &prospects, members_change);
-    for (held, open, content) in &heard_nodes {
-        publish(draft, held, content, &prospects[held.name], &turns, &survey);
-        await_health(draft, held, open, prospects[held.name].failed.is_some());
-        availability::await_it(draft, held);
-        if prospects[held.name].given {
-            keys::await_it(draft, held);
+    restore::plan(draft, node_states, &progress, &readiness.restores, &updates);
+    let members_change = membership::plan(draft, node_states, &progress, &readiness);
+    replacement::plan(draft, node_states, &progress, &updates);
+    decommission::plan(draft, node_states, &progress, to_decommission);
+    decommission::cancel_decommissions(draft, node_states);
+    let schedule_decisions = schedule_updates(draft, node_states, &progress, &updates, members_change);
+    for (live, enabled, content) in &reachable_nodes {
+        publish(draft, live, content, &updates[live.name], &schedule_decisions, &readiness);
+        await_health(draft, live, enabled, updates[live.name].failed.is_some());
+        availability::await_availability(draft, live);
+        if updates[live.name].published {
+            keys::await_new_keys(draft, live);
         }
     }
-    keys::turn(draft, standings, &hope, &prospects);
+    keys::advance_rotation(draft, node_states, &progress, &updates);
     Ok(())
 }
 
-fn own(draft: &Draft<'_>, standing: &Standing<'_>, orders: BTreeMap<ComponentName, MemberOrder>) -> Own {
-    let last = standing.seen.and_then(|seen| seen.heard.as_ref());
-    let incarnation = last.map(|heard| heard.status.incarnation.clone());
-    Own { excused: preflight::excused(draft, standing), incarnation, orders }
+fn node_fields(
+    draft: &Draft<'_>,
+    node_state: &NodeState<'_>,
+    member_operations: BTreeMap<ComponentName, MemberOperation>,
+) -> NodeFields {
+    let last = node_state.observed.and_then(|observation| observation.heartbeat.as_ref());
+    let incarnation = last.map(|heartbeat| heartbeat.status.incarnation.clone());
+    NodeFields { excused: preflight::excused_peers(draft, node_state), incarnation, member_operations }
 }
 
-fn prospect<'a>(
+fn node_update<'a>(
     desired: &'a Desired,
-    survey: &Survey<'_>,
+    readiness: &ClusterReadiness<'_>,
     name: &NodeName,
-    standing: &Standing<'a>,
-    open: &[&'a ComponentName],
-    content: &Content,
-) -> Prospect<'a> {
-    let status = standing.heard.map(|heard| &heard.status);
+    node_state: &NodeState<'a>,
+    enabled: &[&'a ComponentName],
+    content: &RenderedNode,
+) -> NodeUpdate<'a> {
+    let status = node_state.heartbeat.map(|heartbeat| &heartbeat.status);
     let differs = |(_, rendered): &(&&ComponentName, &Rendered)| {
         let known = status.and_then(|status| status.components.get(&rendered.manifest.name));
         known.is_some_and(|known| known.applied != rendered.digest)
     };
-    let differing = open.iter().zip(&content.components).filter(differs).map(|(name, _)| *name).collect();
-    let fell_back = nodes::fell_back(desired, name, standing);
-    let is_wanted = |(name, digest): (&ComponentName, &Digest)| {
-        content.components.iter().any(|wanted| wanted.manifest.name == *name && wanted.digest == *digest)
+    let differing = enabled.iter().zip(&content.components).filter(differs).map(|(name, _)| *name).collect();
+    let rollback = nodes::active_rollback(desired, name, node_state);
+    let is_desired = |(name, digest): (&ComponentName, &Digest)| {
+        content.components.iter().any(|target| target.manifest.name == *name && target.digest == *digest)
     };
-    let failed = fell_back.filter(|fall| fall.at_fault().any(is_wanted));
-    let once_more = fell_back.is_none() && nodes::is_tried_again(desired, name, standing);
-    let given = nodes::held_content(standing) == Some(&content.digest) && !once_more;
-    let whole = open.len() == desired.carried[&standing.node.role].len();
-    let agent = match standing.heard.filter(|heard| nodes::runs_other_agent(desired, heard)) {
+    let failed = rollback.filter(|rolled_back| rolled_back.at_fault().any(is_desired));
+    let is_retry = rollback.is_none() && nodes::is_retry_pending(desired, name, node_state);
+    let published = nodes::latest_content(node_state) == Some(&content.digest) && !is_retry;
+    let complete = enabled.len() == desired.role_components[&node_state.node.role].len();
+    let agent = match node_state.heartbeat.filter(|heartbeat| nodes::runs_other_agent(desired, heartbeat)) {
         None => AgentChange::None,
-        Some(_) if survey.blobs.contains(&desired.agent.digest) => AgentChange::Due,
-        Some(_) => AgentChange::NotInDepot,
+        Some(_) if readiness.blobs.contains(&desired.agent.digest) => AgentChange::Due,
+        Some(_) => AgentChange::NotUploaded,
     };
-    Prospect { content: content.digest.clone(), differing, agent, given, whole, failed }
+    NodeUpdate { content: content.digest.clone(), differing, agent, published, complete, failed }
 }

@@ -5,227 +5,267 @@
 
 use std::sync::Arc;
 
-use castrum_model::manifest::{ComponentManifest, Manifest, MemberOrder};
+use castrum_model::manifest::{ComponentManifest, Manifest, MemberOperation};
 use castrum_model::names::{ComponentName, Role};
-use castrum_model::status::{FellBack, NodeStatus};
+use castrum_model::status::{NodeStatus, RolledBack};
 
-use super::manifests::Content;
-use super::schedule::masters::with_terms;
-use super::schedule::{Refusal, Turns};
+use super::manifests::RenderedNode;
+use super::schedule::masters::with_irreversible_components;
+use super::schedule::{Schedule, ScheduleHold};
 use super::{availability, keys};
-use crate::cluster::nodes::{self, AgentChange, Held, Prospect, Standing};
-use crate::cluster::readiness::Survey;
+use crate::cluster::nodes::{self, AgentChange, NodeState, NodeUpdate, ReachableNode};
+use crate::cluster::readiness::ClusterReadiness;
 use crate::desired::Desired;
 use crate::draft::{Draft, Wait};
-use crate::plan::{Action, Area, FailureReason, Gate, StepReason, Subject, WaitReason, Withheld};
+use crate::plan::{
+    Action, Condition, DeferredChange, FailureArea, FailureReason, StepReason, Subject, WaitReason,
+};
 use crate::restore;
 
 pub(super) fn publish(
     draft: &mut Draft<'_>,
-    held: &Held<'_>,
-    content: &Content,
-    prospect: &Prospect<'_>,
-    turns: &Turns<'_>,
-    survey: &Survey<'_>,
+    live: &ReachableNode<'_>,
+    content: &RenderedNode,
+    update: &NodeUpdate<'_>,
+    turns: &Schedule<'_>,
+    readiness: &ClusterReadiness<'_>,
 ) {
-    let refused = turns.refused.get(held.name);
-    let nothing_yet = nodes::held_content(held.standing).is_none() && content.components.is_empty();
-    if let Some(fall) = prospect.failed {
-        return await_another(draft, held, fall);
+    let refused = turns.refused.get(live.name);
+    let nothing_yet = nodes::latest_content(live.node_state).is_none() && content.components.is_empty();
+    if let Some(rollback) = update.failed {
+        return report_rollback(draft, live, rollback);
     }
-    if let Some(recall) = turns.recalls.get(held.name) {
-        return match refused {
-            Some(refusal) => await_turn(draft, held, refusal, prospect),
-            None => {
-                let manifest = Manifest { recall: recall.to.clone(), ..content.manifest.clone() }.sealed();
-                give(draft, held, manifest, StepReason::BatchRollback { cause: recall.because.clone() });
-            }
-        };
+    if let Some(batch_rollback) = turns.batch_rollbacks.get(live.name) {
+        if let Some(refusal) = refused {
+            return await_turn(draft, live, refusal, update);
+        }
+        let manifest = Manifest { batch_rollback: batch_rollback.to.clone(), ..content.manifest.clone() };
+        let reason = StepReason::BatchRollback { cause: batch_rollback.cause.clone() };
+        return add_publish_step(draft, live, manifest.with_digest(), reason);
     }
-    let told = &held.heard.status.components;
+    let reported = &live.heartbeat.status.components;
     let restore_due =
-        content.components.iter().any(|r| restore::is_due(&r.manifest, told.get(&r.manifest.name)));
+        content.components.iter().any(|r| restore::is_due(&r.manifest, reported.get(&r.manifest.name)));
     let closed = |name: &&ComponentName| match draft.desired.state.bootstrap_nodes().get(*name) {
-        // Without a founder the manifest keeps the node in its current membership, so another restore can go first.
+        // Without a bootstrap node, the manifest keeps the node in its current membership, so another restore
+        // can go first.
         None if restore_due => false,
-        founder => survey.restores.is_closed_to(name, founder == Some(held.name)),
+        bootstrap_node => readiness.restores.is_closed_to(name, bootstrap_node == Some(live.name)),
     };
-    // The restore waits for its founder, and says so.
-    if prospect.given || nothing_yet || prospect.differing.iter().any(closed) {
+    // The restore pass records the wait for the bootstrap node.
+    if update.published || nothing_yet || update.differing.iter().any(closed) {
         return;
     }
-    if prospect.agent == AgentChange::NotInDepot {
-        return await_depot(draft, held, WaitReason::AgentBinary, survey);
+    if update.agent == AgentChange::NotUploaded {
+        return await_upload(draft, live, WaitReason::AgentBinary, readiness);
     }
-    // Whoever is given what cannot be fetched takes the turn of others, and is not well for as long.
+    // Do not publish a bundle that cannot be downloaded: the node would use up a turn and stay unhealthy.
     let bundle = |name: &ComponentName| draft.desired.renderer.bundle(name);
-    let lacking = |name: &&&ComponentName| bundle(name).is_some_and(|b| !survey.blobs.contains(&b.digest));
-    if let Some(component) = prospect.differing.iter().find(lacking) {
-        return await_depot(draft, held, WaitReason::Bundle { component: (**component).clone() }, survey);
+    let is_missing =
+        |name: &&&ComponentName| bundle(name).is_some_and(|b| !readiness.blobs.contains(&b.digest));
+    if let Some(component) = update.differing.iter().find(is_missing) {
+        return await_upload(draft, live, WaitReason::Bundle { component: (**component).clone() }, readiness);
     }
-    let restores = restore_due || restore::rejoins(draft.desired, &prospect.differing);
-    let ended = keys::interrupts_nothing(draft.desired, held, &prospect.differing);
-    if let Some(refusal) = refused.filter(|_| !restores && !ended) {
-        return match beside(held, &content.manifest) {
-            Some((manifest, reason)) => give(draft, held, manifest, reason),
-            None => await_turn(draft, held, refusal, prospect),
+    let restores = restore_due || restore::rejoins(draft.desired, &update.differing);
+    let expired = keys::interrupts_nothing(draft.desired, live, &update.differing);
+    if let Some(refusal) = refused.filter(|_| !restores && !expired) {
+        return match non_disruptive_update(live, &content.manifest) {
+            Some((manifest, reason)) => add_publish_step(draft, live, manifest, reason),
+            None => await_turn(draft, live, refusal, update),
         };
     }
-    let mut manifest = with_terms(draft.observed, draft.desired, held.name, &content.manifest);
-    if let Some(terms) = manifest.probation.as_mut().filter(|_| held.standing.node.role != Role::Master) {
-        // What changes no component leaves the node in the batch that it is in.
-        let own = held.heard.status.way_back.as_ref().map(|way| &way.batch);
-        terms.batch = if prospect.differing.is_empty() { own } else { turns.batch.as_ref() }.cloned();
+    let mut manifest =
+        with_irreversible_components(draft.observed, draft.desired, live.name, &content.manifest);
+    if let Some(policy) = manifest.bake.as_mut().filter(|_| live.node_state.node.role != Role::Master) {
+        // A manifest that changes no component keeps the node in its current batch.
+        let own = live.heartbeat.status.rollback_target.as_ref().map(|way| &way.batch);
+        policy.batch = if update.differing.is_empty() { own } else { turns.batch.as_ref() }.cloned();
     }
-    let reason = if restores { StepReason::Restore } else { reason(draft, held, &manifest, prospect) };
-    give(draft, held, manifest, reason);
+    let reason = if restores { StepReason::Restore } else { reason(draft, live, &manifest, update) };
+    add_publish_step(draft, live, manifest, reason);
 }
 
-/// Why a node is given a manifest.
-fn reason(draft: &Draft<'_>, held: &Held<'_>, manifest: &Manifest, prospect: &Prospect<'_>) -> StepReason {
-    let status = &held.heard.status;
-    let available = availability::changes(status, manifest);
-    let other_keys = !nodes::is_equipped(draft.desired, held.name, status);
-    let opens = manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
-    match (prospect.agent != AgentChange::None, prospect.differing.is_empty(), available) {
-        (false, true, None) if let Some(order) = manifest.orders.values().next() => about(order),
+/// Why a manifest is published to the node.
+fn reason(
+    draft: &Draft<'_>,
+    live: &ReachableNode<'_>,
+    manifest: &Manifest,
+    update: &NodeUpdate<'_>,
+) -> StepReason {
+    let status = &live.heartbeat.status;
+    let available = availability::availability_change(status, manifest);
+    let other_keys = !nodes::has_desired_credentials(draft.desired, live.name, status);
+    let starts_components =
+        manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
+    match (update.agent != AgentChange::None, update.differing.is_empty(), available) {
+        (false, true, None) if let Some(operation) = manifest.member_operations.values().next() => {
+            operation_reason(operation)
+        }
         (true, true, _) => StepReason::AgentChanged,
         (true, false, _) => StepReason::AgentAndComponentsChanged,
         (false, false, _) if other_keys => StepReason::KeysChangedWithRestart,
         (false, true, _) if other_keys => StepReason::KeysChanged,
         (false, false, _) => StepReason::ComponentsChanged,
         (false, true, Some(want)) => StepReason::Availability { want },
-        (false, true, None) if opens => StepReason::ComponentsStarted,
+        (false, true, None) if starts_components => StepReason::ComponentsStarted,
         (false, true, None) => StepReason::NoRestart,
     }
 }
 
-fn give(draft: &mut Draft<'_>, held: &Held<'_>, manifest: Manifest, reason: StepReason) {
-    let generation = nodes::next_generation(held.standing);
+fn add_publish_step(draft: &mut Draft<'_>, live: &ReachableNode<'_>, manifest: Manifest, reason: StepReason) {
+    let generation = nodes::next_generation(live.node_state);
     let content = manifest.content.clone();
     let manifest = Arc::new(Manifest { generation, ..manifest });
     draft.step(Action::Publish { manifest, content }, reason);
 }
 
-fn await_depot(draft: &mut Draft<'_>, held: &Held<'_>, waits_for: WaitReason, survey: &Survey<'_>) {
+fn await_upload(
+    draft: &mut Draft<'_>,
+    live: &ReachableNode<'_>,
+    waits_for: WaitReason,
+    readiness: &ClusterReadiness<'_>,
+) {
     let wait = Wait {
-        subject: Subject::Change { node: held.name.clone() },
+        subject: Subject::Change { node: live.name.clone() },
         waits_for,
-        last_seen: format!("{} is at generation {}", held.name, held.heard.status.generation),
+        last_seen: format!("{} is at generation {}", live.name, live.heartbeat.status.generation),
         since: draft.observed.taken_at,
-        node: Some(held.name.clone()),
+        node: Some(live.name.clone()),
     };
-    draft.wait_in_hope(wait, !survey.depot_is_stuck);
+    draft.wait_or_stall(wait, !readiness.uploads_stalled);
 }
 
-/// The node has tried what it shall run, and went back: the same is not tried again by itself.
-fn await_another(draft: &mut Draft<'_>, held: &Held<'_>, fall: &FellBack) {
-    let at_fault = fall.at_fault().map(|(name, _)| name.clone()).collect();
+/// Records the failure of a node that rolled back its change. The same change is not retried automatically.
+fn report_rollback(draft: &mut Draft<'_>, live: &ReachableNode<'_>, rollback: &RolledBack) {
+    let at_fault = rollback.at_fault().map(|(name, _)| name.clone()).collect();
     let wait = Wait {
-        subject: Subject::Change { node: held.name.clone() },
-        waits_for: WaitReason::OtherChange { components: at_fault, generation: fall.generation },
-        last_seen: fall.why.to_string(),
-        since: held.heard.by_our_clock(fall.at),
-        node: Some(held.name.clone()),
+        subject: Subject::Change { node: live.name.clone() },
+        waits_for: WaitReason::DifferentChange { components: at_fault, generation: rollback.generation },
+        last_seen: rollback.reason.to_string(),
+        since: live.heartbeat.to_local_time(rollback.at),
+        node: Some(live.name.clone()),
     };
-    let components = fall.components.keys().cloned().collect();
-    draft.fail(wait, FailureReason::RolledBack { components, message: fall.why.to_string() }, Area::Health);
+    let components = rollback.components.keys().cloned().collect();
+    draft.fail(
+        wait,
+        FailureReason::RolledBack { components, message: rollback.reason.to_string() },
+        FailureArea::Health,
+    );
 }
 
-fn await_turn(draft: &mut Draft<'_>, held: &Held<'_>, refusal: &Refusal, prospect: &Prospect<'_>) {
+fn await_turn(
+    draft: &mut Draft<'_>,
+    live: &ReachableNode<'_>,
+    refusal: &ScheduleHold,
+    update: &NodeUpdate<'_>,
+) {
     if let Some(at) = refusal.wake {
         draft.wake(at);
     }
-    if !refusal.hope && refusal.waits_for.gate() == Gate::Turn {
-        let differing = prospect.differing.iter().map(|name| (*name).clone()).collect();
-        draft.withhold(Withheld { node: held.name.clone(), differing });
+    if !refusal.can_progress && refusal.waits_for.condition() == Condition::Turn {
+        let differing = update.differing.iter().map(|name| (*name).clone()).collect();
+        draft.defer(DeferredChange { node: live.name.clone(), differing });
     }
-    let at = || format!("{} is at generation {}", held.name, held.heard.status.generation);
+    let at = || format!("{} is at generation {}", live.name, live.heartbeat.status.generation);
     let wait = Wait {
-        subject: Subject::Change { node: held.name.clone() },
+        subject: Subject::Change { node: live.name.clone() },
         waits_for: refusal.waits_for.clone(),
         last_seen: refusal.last_seen.clone().unwrap_or_else(at),
-        since: refusal.owed.unwrap_or(draft.observed.taken_at),
-        node: Some(held.name.clone()),
+        since: refusal.failing_since.unwrap_or(draft.observed.taken_at),
+        node: Some(live.name.clone()),
     };
-    if let (Some(since), false) = (refusal.owed, refusal.hope) {
+    if let (Some(since), false) = (refusal.failing_since, refusal.can_progress) {
         if let WaitReason::FailedCanary { node, .. } = &refusal.waits_for {
-            // Many wait for the same node: that is told once.
+            // Many nodes wait for the same canary, so report it only once.
             let reason = FailureReason::UnreachableAfterChange;
-            draft.debt_once(Subject::Change { node: node.clone() }, reason, since, Area::Health);
+            draft.add_failure_once(
+                Subject::Change { node: node.clone() },
+                reason,
+                since,
+                FailureArea::Health,
+            );
         } else {
             let reason = FailureReason::Blocked {
                 waits_for: wait.waits_for.clone(),
                 last_seen: wait.last_seen.clone(),
             };
-            draft.debt(wait.subject.clone(), reason, since, Area::Health);
+            draft.add_failure(wait.subject.clone(), reason, since, FailureArea::Health);
         }
     }
-    draft.wait_in_hope(wait, refusal.hope);
+    draft.wait_or_stall(wait, refusal.can_progress);
 }
 
-/// The reason for publishing a manifest that carries `order`.
-fn about(order: &MemberOrder) -> StepReason {
-    StepReason::MemberOrder { change: order.what, node: order.node.clone() }
+/// The reason for publishing a manifest that contains `operation`.
+fn operation_reason(operation: &MemberOperation) -> StepReason {
+    StepReason::MemberOperation { change: operation.kind, node: operation.node.clone() }
 }
 
-/// What a master runs, and beside that what comes to it while all other changes wait, which may be for that: what it is asked to do
-/// about members, and components that have opened on what stays as it is. What it was asked for and has not done is taken from it.
-fn beside(held: &Held<'_>, wanted: &Manifest) -> Option<(Manifest, StepReason)> {
-    let runs = held.standing.seen?.manifest.as_ref().filter(|runs| !runs.is_for_no_machine())?;
-    let done = |(name, order): (&ComponentName, &MemberOrder)| {
-        let status = held.heard.status.components.get(name);
-        status.is_some_and(|status| status.seated == Some(order.serial))
+/// A master's current manifest plus the additions that must not wait for its turn, because the turn may
+/// depend on them: member operations, and newly enabled components whose dependencies are unchanged. Also
+/// withdraws an unfinished operation that was reassigned.
+fn non_disruptive_update(live: &ReachableNode<'_>, target: &Manifest) -> Option<(Manifest, StepReason)> {
+    let current = live.node_state.observed?.manifest.as_ref().filter(|current| !current.is_placeholder())?;
+    let done = |(name, operation): (&ComponentName, &MemberOperation)| {
+        let status = live.heartbeat.status.components.get(name);
+        status.is_some_and(|status| status.last_member_operation == Some(operation.serial))
     };
-    let opened = opened_beside(runs, wanted);
-    let reason = match wanted.orders.values().next() {
-        Some(order) if runs.orders != wanted.orders => about(order),
-        None if !runs.orders.iter().all(done) => StepReason::MemberOrderReassigned,
-        _ if opened.is_empty() => return None,
+    let added = independent_new_components(current, target);
+    let reason = match target.member_operations.values().next() {
+        Some(operation) if current.member_operations != target.member_operations => {
+            operation_reason(operation)
+        }
+        None if !current.member_operations.iter().all(done) => StepReason::MemberOperationReassigned,
+        _ if added.is_empty() => return None,
         _ => StepReason::ComponentsStarted,
     };
-    let mut manifest = Manifest { orders: wanted.orders.clone(), ..(**runs).clone() };
-    manifest.components.extend(opened);
+    let mut manifest =
+        Manifest { member_operations: target.member_operations.clone(), ..(**current).clone() };
+    manifest.components.extend(added);
     manifest.components.sort_by_key(|component| component.wave);
-    Some((manifest.sealed(), reason))
+    Some((manifest.with_digest(), reason))
 }
 
-/// The components that are not on the node yet and stand on nothing that is to be changed.
-fn opened_beside(runs: &Manifest, wanted: &Manifest) -> Vec<Arc<ComponentManifest>> {
-    if (&runs.agent, &runs.credentials) != (&wanted.agent, &wanted.credentials) {
+/// The components that are new on the node and depend on nothing that is about to change.
+fn independent_new_components(current: &Manifest, target: &Manifest) -> Vec<Arc<ComponentManifest>> {
+    if (&current.agent, &current.credentials) != (&target.agent, &target.credentials) {
         return Vec::new();
     }
-    let held = |name: &ComponentName| runs.components.iter().find(|component| component.name == *name);
-    let stays =
-        |other: &&Arc<ComponentManifest>| held(&other.name).is_none_or(|held| held.digest == other.digest);
-    let on_what_stays = |component: &&Arc<ComponentManifest>| {
-        let below = wanted.below(&component.name);
-        wanted.components.iter().filter(|other| below.contains(&other.name)).all(|other| stays(&other))
+    let find_current =
+        |name: &ComponentName| current.components.iter().find(|component| component.name == *name);
+    let stays = |other: &&Arc<ComponentManifest>| {
+        find_current(&other.name).is_none_or(|find_current| find_current.digest == other.digest)
     };
-    let new = wanted.components.iter().filter(|component| held(&component.name).is_none());
-    new.filter(on_what_stays).cloned().collect()
+    let has_unchanged_dependencies = |component: &&Arc<ComponentManifest>| {
+        let below = target.with_dependencies(&component.name);
+        target.components.iter().filter(|other| below.contains(&other.name)).all(|other| stays(&other))
+    };
+    let new = target.components.iter().filter(|component| find_current(&component.name).is_none());
+    new.filter(has_unchanged_dependencies).cloned().collect()
 }
 
-/// Whether a master that is set aside was given a change of what masters are members of, and did not say that it has taken that up.
-pub(super) fn is_late(desired: &Desired, standing: &Standing<'_>) -> bool {
-    let silent = standing.node.role == Role::Master && standing.set_aside && standing.heard.is_none();
-    let seen = standing.seen.filter(|_| silent && desired.state.restores().is_empty());
-    let Some((seen, last, awaited)) =
-        seen.and_then(|seen| Some((seen, seen.heard.as_ref()?, seen.awaited()?)))
-    else {
+/// Whether a failed, unreachable master has an unapplied manifest that would interrupt a clustered component.
+pub(super) fn has_stale_disruptive_manifest(desired: &Desired, node_state: &NodeState<'_>) -> bool {
+    let unreachable =
+        node_state.node.role == Role::Master && node_state.failed && node_state.heartbeat.is_none();
+    let observation = node_state.observed.filter(|_| unreachable && desired.state.restores().is_empty());
+    let Some((observation, last, awaited)) = observation.and_then(|observation| {
+        Some((observation, observation.heartbeat.as_ref()?, observation.pending_manifest()?))
+    }) else {
         return false;
     };
     let status = &last.status;
-    let went_back = status.fell_back.as_ref().is_some_and(|fall| fall.generation >= awaited.generation);
-    if went_back {
+    let rolled_back =
+        status.rolled_back.as_ref().is_some_and(|rollback| rollback.generation >= awaited.generation);
+    if rolled_back {
         return false;
     }
     let renderer = &desired.renderer;
-    let mut stores = renderer.names().filter(|name| renderer.is_quorum(name) || renderer.has_charter(name));
-    stores.any(|name| is_interrupted(desired, status, seen.manifest.as_deref(), name))
+    let mut stores =
+        renderer.names().filter(|name| renderer.is_quorum(name) || renderer.has_member_list(name));
+    stores.any(|name| is_interrupted(desired, status, observation.manifest.as_deref(), name))
 }
 
-/// Whether a manifest interrupts a component that runs on the node. One that is not known may do anything.
+/// Whether the manifest interrupts a running component. An unknown manifest is assumed to.
 fn is_interrupted(
     desired: &Desired,
     status: &NodeStatus,
@@ -233,20 +273,20 @@ fn is_interrupted(
     name: &ComponentName,
 ) -> bool {
     let Some(runs) = status.components.get(name) else { return false };
-    let wanted = |manifest: &Manifest| {
-        let wanted = manifest.components.iter().find(|component| component.name == *name);
-        wanted.is_none_or(|wanted| wanted.digest != runs.applied)
+    let target = |manifest: &Manifest| {
+        let target = manifest.components.iter().find(|component| component.name == *name);
+        target.is_none_or(|target| target.digest != runs.applied)
     };
     let requires = desired.renderer.requires(name);
-    manifest.is_none_or(wanted)
+    manifest.is_none_or(target)
         || requires.iter().any(|required| is_interrupted(desired, status, manifest, required))
 }
 
-/// Takes back what a master has not taken up; `next` is anything that it could be given.
-pub(super) fn take_back(draft: &mut Draft<'_>, standing: &Standing<'_>, next: &Manifest) {
-    let published = standing.seen.and_then(|seen| seen.published.as_ref());
+/// Revokes a master's unapplied manifest. `next` can be any valid manifest for the node.
+pub(super) fn revoke_manifest(draft: &mut Draft<'_>, node_state: &NodeState<'_>, next: &Manifest) {
+    let published = node_state.observed.and_then(|observation| observation.published.as_ref());
     let generation = published.map_or(0, |published| published.generation) + 1;
-    let manifest = Manifest { generation, ..next.clone().for_no_machine() };
+    let manifest = Manifest { generation, ..next.clone().into_placeholder() };
     let content = manifest.content.clone();
     let reason = StepReason::ManifestRevoked;
     let action = Action::Publish { manifest: Arc::new(manifest), content };

@@ -12,160 +12,168 @@ use castrum_model::manifest::Batch;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::status::Phase;
 
-use super::replacement::{Replaced, stays_for_good};
-use crate::cluster::nodes::{Prospect, Prospects, Standing, Standings};
+use super::replacement::{Replacements, is_replacement_stalled};
+use crate::cluster::nodes::{NodeState, NodeStates, NodeUpdate, NodeUpdates};
 use crate::desired::Desired;
 use crate::draft::Draft;
-use crate::infra::resources::blind;
+use crate::infra::resources::unobserved_reason;
 use crate::plan::WaitReason;
-use crate::safety::progress::Hope;
-use agents::batches::Recall;
+use crate::safety::progress::ProgressAnalysis;
+use agents::batches::BatchRollback;
 
-/// Why a node is not changed now.
+/// Why the schedule does not change a node in this round.
 #[derive(Debug, Clone)]
-pub(crate) struct Refusal {
-    /// What it waits for.
+pub(crate) struct ScheduleHold {
+    /// The condition that the node waits for.
     pub(crate) waits_for: WaitReason,
-    /// What was last seen of that, where the node itself does not tell.
+    /// The last observation of that condition, if it concerns another node.
     pub(crate) last_seen: Option<String>,
-    /// Whether it may still come in this run.
-    pub(crate) hope: bool,
-    /// When it is to be asked again at the latest.
+    /// Whether the condition can still be met in this run.
+    pub(crate) can_progress: bool,
+    /// The latest time to plan again.
     pub(crate) wake: Option<Timestamp>,
-    /// Since when something has been lacking that turns into debt.
-    pub(crate) owed: Option<Timestamp>,
+    /// When the problem began, if the wait should be reported as a failure once it stalls.
+    pub(crate) failing_since: Option<Timestamp>,
 }
 
-impl Refusal {
-    fn new(waits_for: WaitReason, hope: bool) -> Box<Self> {
-        Box::new(Self { waits_for, last_seen: None, hope, wake: None, owed: None })
+impl ScheduleHold {
+    fn new(waits_for: WaitReason, can_progress: bool) -> Box<Self> {
+        Box::new(Self { waits_for, last_seen: None, can_progress, wake: None, failing_since: None })
     }
 }
 
-/// Whose turn it is.
+/// The scheduling decisions of one round.
 #[derive(Default)]
-pub(crate) struct Turns<'a> {
-    /// Who waits; all others may be changed now.
-    pub(crate) refused: BTreeMap<&'a NodeName, Refusal>,
-    /// The batch of the agents that are changed now.
+pub(crate) struct Schedule<'a> {
+    /// The nodes that must wait. All others may be changed now.
+    pub(crate) refused: BTreeMap<&'a NodeName, ScheduleHold>,
+    /// The batch of the agents that are changed in this round.
     pub(crate) batch: Option<Batch>,
-    /// Who is to go back from a change.
-    pub(crate) recalls: BTreeMap<&'a NodeName, Recall<'a>>,
+    /// The nodes that must roll back with their batch.
+    pub(crate) batch_rollbacks: BTreeMap<&'a NodeName, BatchRollback<'a>>,
 }
 
-/// Decides about every node that waits to be changed, or to go back.
-pub(super) fn turns<'n, 'a: 'n>(
+/// Decides for each node with a pending update or rollback whether it may proceed.
+pub(super) fn schedule_updates<'n, 'a: 'n>(
     draft: &Draft<'a>,
-    standings: &'n Standings<'n>,
-    hope: &'n Hope<'n>,
-    prospects: &'n Prospects<'n>,
+    node_states: &'n NodeStates<'n>,
+    progress: &'n ProgressAnalysis<'n>,
+    updates: &'n NodeUpdates<'n>,
     members_change: bool,
-) -> Turns<'n> {
-    if !prospects.values().any(|prospect| prospect.is_due() || prospect.failed.is_some()) {
-        return Turns::default();
+) -> Schedule<'n> {
+    if !updates.values().any(|update| update.is_due() || update.failed.is_some()) {
+        return Schedule::default();
     }
     let mut refused = BTreeMap::new();
-    let around = Around::of(draft, standings, hope, prospects);
-    masters::refuse(&around, members_change, &mut refused);
-    agents::turns(&around, refused)
+    let context = ScheduleContext::new(draft, node_states, progress, updates);
+    masters::schedule(&context, members_change, &mut refused);
+    agents::schedule(&context, refused)
 }
 
-/// Decides about every agent whose machine is to be replaced and has not begun to leave: those that are not named may begin.
-pub(super) fn replacements<'n, 'a: 'n>(
+/// Schedules the agents whose replacement has not begun. Returns those that must wait.
+pub(super) fn schedule_replacements<'n, 'a: 'n>(
     draft: &Draft<'a>,
-    standings: &'n Standings<'n>,
-    hope: &'n Hope<'n>,
-    prospects: &'n Prospects<'n>,
-    replaced: &Replaced<'n>,
-) -> BTreeMap<&'n NodeName, Refusal> {
-    agents::refuse_replaced(&Around::of(draft, standings, hope, prospects), replaced)
+    node_states: &'n NodeStates<'n>,
+    progress: &'n ProgressAnalysis<'n>,
+    updates: &'n NodeUpdates<'n>,
+    replaced: &Replacements<'n>,
+) -> BTreeMap<&'n NodeName, ScheduleHold> {
+    agents::schedule_replacements(&ScheduleContext::new(draft, node_states, progress, updates), replaced)
 }
 
-/// The nodes whose machine is on its way out for another one, or is gone already: the last word of them is heard for a while.
-fn parting<'a>(draft: &Draft<'a>) -> BTreeSet<&'a NodeName> {
+/// The nodes whose machine is being decommissioned for replacement or is already gone. Their last heartbeat
+/// may still look recent.
+fn departing_nodes<'a>(draft: &Draft<'a>) -> BTreeSet<&'a NodeName> {
     let (desired, observed) = (draft.desired, draft.observed);
     let leaves = |name: &NodeName, machine: &ResourcePath| {
-        desired.is_replaced(machine) && observed.leaving.contains_key(name)
+        desired.is_replaced(machine) && observed.decommissioning.contains_key(name)
     };
-    let gone =
-        |machine: &ResourcePath| !observed.resources.contains_key(machine) && blind(draft, machine).is_none();
+    let gone = |machine: &ResourcePath| {
+        !observed.resources.contains_key(machine) && unobserved_reason(draft, machine).is_none()
+    };
     let all = desired.nodes.iter();
     all.filter(|(name, node)| leaves(name, &node.machine) || gone(&node.machine))
         .map(|(name, _)| name)
         .collect()
 }
 
-/// What decisions are made from.
-struct Around<'a> {
+/// The inputs of the scheduling decisions.
+struct ScheduleContext<'a> {
     desired: &'a Desired,
-    standings: &'a Standings<'a>,
-    hope: &'a Hope<'a>,
-    prospects: &'a Prospects<'a>,
+    node_states: &'a NodeStates<'a>,
+    progress: &'a ProgressAnalysis<'a>,
+    updates: &'a NodeUpdates<'a>,
     now: Timestamp,
-    /// Since when somebody listens who is told of checks that run.
+    /// When the CLI began to receive check results.
     listening: Timestamp,
-    /// The nodes that are about to go, or whose machine is gone.
-    parting: BTreeSet<&'a NodeName>,
-    /// Those whose machine is to be replaced, and will not be in this run.
-    staying: BTreeSet<&'a NodeName>,
+    /// The nodes whose machine is about to be deleted or is gone.
+    departing: BTreeSet<&'a NodeName>,
+    /// The nodes whose replacement cannot finish in this run.
+    stalled_replacements: BTreeSet<&'a NodeName>,
 }
 
-impl<'a> Around<'a> {
-    fn of<'b: 'a>(
+impl<'a> ScheduleContext<'a> {
+    fn new<'b: 'a>(
         draft: &Draft<'b>,
-        standings: &'a Standings<'a>,
-        hope: &'a Hope<'a>,
-        prospects: &'a Prospects<'a>,
+        node_states: &'a NodeStates<'a>,
+        progress: &'a ProgressAnalysis<'a>,
+        updates: &'a NodeUpdates<'a>,
     ) -> Self {
-        let (desired, now, parting) = (draft.desired, draft.now, parting(draft));
+        let (desired, now, departing) = (draft.desired, draft.now, departing_nodes(draft));
         let replaced =
-            desired.state.replaced_nodes().into_iter().filter(|name| standings.contains_key(*name));
-        let staying = replaced.filter(|name| stays_for_good(draft, name)).collect();
+            desired.state.replaced_nodes().into_iter().filter(|name| node_states.contains_key(*name));
+        let stalled_replacements = replaced.filter(|name| is_replacement_stalled(draft, name)).collect();
         let listening = draft.observed.listening_since();
-        Self { desired, standings, hope, prospects, now, listening, parting, staying }
+        Self { desired, node_states, progress, updates, now, listening, departing, stalled_replacements }
     }
 
-    fn nodes(&self, of: impl Fn(Role) -> bool) -> impl Iterator<Item = (&'a NodeName, &'a Standing<'a>)> {
-        let nodes = self.standings.iter().filter(move |(_, standing)| of(standing.node.role));
-        nodes.map(|(name, standing)| (*name, standing))
+    fn nodes(
+        &self,
+        has_role: impl Fn(Role) -> bool,
+    ) -> impl Iterator<Item = (&'a NodeName, &'a NodeState<'a>)> {
+        let nodes = self.node_states.iter().filter(move |(_, node_state)| has_role(node_state.node.role));
+        nodes.map(|(name, node_state)| (*name, node_state))
     }
 
-    /// Whether a node that does not serve may do so again in this run, with its machine or with the next one.
-    fn comes_back(&self, node: &NodeName) -> bool {
+    /// Whether an unavailable node can serve again in this run, on its current or its new machine.
+    fn can_return(&self, node: &NodeName) -> bool {
         if self.desired.state.is_replaced(node) {
-            !self.staying.contains(node)
+            !self.stalled_replacements.contains(node)
         } else {
-            !self.hope.is_stuck(node)
+            !self.progress.is_stuck(node)
         }
     }
 
-    /// What nodes shall run, in order of name.
-    fn prospects(&self, of: impl Fn(Role) -> bool) -> impl Iterator<Item = (&'a NodeName, &'a Prospect<'a>)> {
-        let all = self.prospects.iter().filter(move |(name, _)| of(self.standings[*name].node.role));
-        all.map(|(name, prospect)| (*name, prospect))
+    /// The updates of the nodes with a matching role, in order of name.
+    fn updates(
+        &self,
+        has_role: impl Fn(Role) -> bool,
+    ) -> impl Iterator<Item = (&'a NodeName, &'a NodeUpdate<'a>)> {
+        let all = self.updates.iter().filter(move |(name, _)| has_role(self.node_states[*name].node.role));
+        all.map(|(name, update)| (*name, update))
     }
 
-    /// Whether a component may be in use though it is not known to be healthy: its checks are still awaited, as they are
-    /// after its agent came back.
+    /// Whether a component may be in use although its checks have not passed yet, as after an agent restart.
     fn may_serve(&self, node: &NodeName, name: &ComponentName) -> bool {
-        let status = self.standings[node].heard.and_then(|heard| heard.status.components.get(name));
-        status.is_some_and(|status| status.phase == Phase::Settling) && !self.hope.is_stuck(node)
+        let status =
+            self.node_states[node].heartbeat.and_then(|heartbeat| heartbeat.status.components.get(name));
+        status.is_some_and(|status| status.phase == Phase::Settling) && !self.progress.is_stuck(node)
     }
 
-    /// Whether `name` is `below`, or requires it, through however many others.
-    fn stands_on(&self, name: &ComponentName, below: &ComponentName) -> bool {
+    /// Whether `name` is `below` or depends on it, directly or transitively.
+    fn depends_on(&self, name: &ComponentName, below: &ComponentName) -> bool {
         let renderer = &self.desired.renderer;
-        name == below || renderer.requires(name).iter().any(|required| self.stands_on(required, below))
+        name == below || renderer.requires(name).iter().any(|required| self.depends_on(required, below))
     }
 
-    /// What nodes of a role carry of that which a change of `differing` interrupts.
+    /// The components of `role` that a change of `differing` interrupts.
     fn interrupted(&self, role: Role, differing: &[&ComponentName]) -> Vec<&'a ComponentName> {
-        let carried = self.desired.carried[&role].iter();
-        carried.filter(|name| differing.iter().any(|changed| self.stands_on(name, changed))).collect()
+        let components = self.desired.role_components[&role].iter();
+        components.filter(|name| differing.iter().any(|changed| self.depends_on(name, changed))).collect()
     }
 
-    /// Whether waiting for any of these nodes may be of use.
-    fn any_hope<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeName>) -> bool {
-        nodes.into_iter().any(|node| !self.hope.is_stuck(node))
+    /// Whether any of these nodes can still become ready in this run.
+    fn any_can_progress<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeName>) -> bool {
+        nodes.into_iter().any(|node| !self.progress.is_stuck(node))
     }
 }

@@ -6,53 +6,60 @@
 use castrum_model::names::{ComponentName, Role, Timestamp};
 use castrum_model::status::Phase;
 
-use crate::cluster::nodes::{Standing, awaited_since};
+use crate::cluster::nodes::{NodeState, waiting_since};
 use crate::draft::Draft;
-use crate::observed::NodeSeen;
+use crate::observed::ObservedNode;
 
 /// How long a crash loop must last in this run with all dependencies up. Longer than an agent takes to see that a loop has ended.
 pub(crate) const GRACE_SECONDS: u32 = 20;
 
 /// Since when `name`, or a component that it requires on the same node, has been in a crash loop that waiting will not fix.
-pub(crate) fn since(draft: &Draft<'_>, standing: &Standing<'_>, name: &ComponentName) -> Option<Timestamp> {
+pub(crate) fn crashing_since(
+    draft: &Draft<'_>,
+    node_state: &NodeState<'_>,
+    name: &ComponentName,
+) -> Option<Timestamp> {
     // A new manifest may contain the fix.
-    if standing.giving || standing.awaited().is_some() {
+    if node_state.publishing || node_state.pending_manifest().is_some() {
         return None;
     }
     let status =
-        standing.heard?.status.components.get(name).filter(|status| status.phase != Phase::Healthy)?;
+        node_state.heartbeat?.status.components.get(name).filter(|status| status.phase != Phase::Healthy)?;
     let renderer = &draft.desired.renderer;
     let requires = renderer.requires(name);
-    let inherited = requires.iter().filter_map(|required| since(draft, standing, required)).min();
+    let inherited = requires.iter().filter_map(|required| crashing_since(draft, node_state, required)).min();
     if inherited.is_some() || !status.crash_loop {
         return inherited;
     }
-    let mut since = awaited_since(standing, name, draft.now);
+    let mut since = waiting_since(node_state, name, draft.now);
     for required in requires {
-        let is_local = renderer.roles(required).contains(&standing.node.role);
+        let is_local = renderer.roles(required).contains(&node_state.node.role);
         since = since.max(if is_local {
-            healthy_since(standing.seen?, required)?
+            healthy_since(node_state.observed?, required)?
         } else {
-            on_most_masters(draft, |seen| healthy_since(seen, required))?
+            on_most_masters(draft, |observation| healthy_since(observation, required))?
         });
     }
     if renderer.is_quorum(name) {
-        since = since.max(on_most_masters(draft, |seen| started_since(seen, name))?);
+        since = since.max(on_most_masters(draft, |observation| started_since(observation, name))?);
     }
     Some(since)
 }
 
-fn healthy_since(seen: &NodeSeen, name: &ComponentName) -> Option<Timestamp> {
-    seen.since.get(name).filter(|(phase, _)| *phase == Phase::Healthy).map(|(_, since)| *since)
+fn healthy_since(observation: &ObservedNode, name: &ComponentName) -> Option<Timestamp> {
+    observation.since.get(name).filter(|(phase, _)| *phase == Phase::Healthy).map(|(_, since)| *since)
 }
 
-fn started_since(seen: &NodeSeen, name: &ComponentName) -> Option<Timestamp> {
-    let started = seen.striving.get(name).filter(|(phase, _)| *phase >= Phase::Starting);
-    started.map(|(_, since)| *since).or_else(|| healthy_since(seen, name))
+fn started_since(observation: &ObservedNode, name: &ComponentName) -> Option<Timestamp> {
+    let started = observation.furthest_phase.get(name).filter(|(phase, _)| *phase >= Phase::Starting);
+    started.map(|(_, since)| *since).or_else(|| healthy_since(observation, name))
 }
 
 /// Since when a condition has been true on a majority of the masters.
-fn on_most_masters(draft: &Draft<'_>, since: impl Fn(&NodeSeen) -> Option<Timestamp>) -> Option<Timestamp> {
+fn on_most_masters(
+    draft: &Draft<'_>,
+    since: impl Fn(&ObservedNode) -> Option<Timestamp>,
+) -> Option<Timestamp> {
     let masters: Vec<_> = draft.desired.nodes.iter().filter(|(_, node)| node.role == Role::Master).collect();
     let mut times: Vec<_> =
         masters.iter().filter_map(|(name, _)| since(draft.observed.nodes.get(*name)?)).collect();

@@ -1,9 +1,11 @@
-//! Checks a forecast against the availability rules before anything is changed. It is independent of the rollout schedule.
+//! Checks a forecast against the availability rules before anything is changed. It is independent of the
+//! rollout schedule.
 //!
-//! Steps of one round can run in any order, so each round is checked at its worst moment, with all of its disruptions at once.
-//! Deferred changes ([`Withheld`]) are checked as if they were applied. A rule that the cluster is too small to keep gives a
-//! [`Notice`]. A rule that the plan would break gives a [`Breach`], and the plan is refused. Nodes that are already down are
-//! not a violation by themselves.
+//! Steps of one round can run in any order, so each round is checked at its worst point, with all of its
+//! disruptions at once. Deferred changes ([`DeferredChange`]) are checked as if they were applied. A rule
+//! that the cluster is too small to keep gives a [`DisruptionWarning`]. A rule that the plan would break
+//! gives a [`Violation`], and the plan is refused. Nodes that are already down are not a violation by
+//! themselves.
 
 mod capacity;
 mod rules;
@@ -11,175 +13,181 @@ mod rules;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use castrum_config::stack::Class;
-use castrum_model::membership::{Charter, MemberChange};
+use castrum_config::stack::ChangeClass;
+use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::change::Change;
 use crate::desired::Desired;
 use crate::observed::Observed;
-use crate::plan::{Action, Forecast, NodeList, Plan, Withheld};
-use capacity::Posts;
-use rules::Rules;
+use crate::plan::{Action, DeferredChange, Forecast, NodeList, Plan};
+use capacity::ClusterCapacity;
+use rules::RuleChecker;
 
-/// What was found of every moment of a plan.
+/// The result of checking a plan against the availability rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use]
-pub struct Proof {
-    /// How many moments were looked at.
-    pub moments: usize,
-    /// What cannot be kept up in a cluster of this size, whoever changes it.
-    pub notices: Vec<Notice>,
-    /// What could be kept up, and would not be.
-    pub breaches: Vec<Breach>,
+pub struct DisruptionReport {
+    /// How many points in the plan were checked.
+    pub points_checked: usize,
+    /// The disruptions that are unavoidable in a cluster of this size.
+    pub warnings: Vec<DisruptionWarning>,
+    /// The avoidable disruptions that the plan would cause.
+    pub violations: Vec<Violation>,
 }
 
-/// What must hold at every moment.
+/// An availability rule that must hold throughout a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Rule {
-    /// A majority of masters has what is replicated over them.
+pub enum AvailabilityRule {
+    /// Each replicated component runs on a majority of the masters.
     Quorum,
-    /// It still has after one more failure.
+    /// The quorum survives one more failure.
     OneMoreFailure,
-    /// Of public agents, as many serve as `rollout.minAvailable` says, and somebody does while others are removed.
-    PublicMinimum,
-    /// Of agents, somebody serves while others are removed.
+    /// At least `rollout.minAvailable` public agents serve, and at least one while others are deleted.
+    MinAvailable,
+    /// At least one private agent serves while others are deleted.
     Agents,
-    /// Somebody serves of a group that is spread over zones, and of one of private agents.
+    /// At least one node serves in each private group and in each group that spans zones.
     Group,
-    /// Of a group of private agents, half serve, where fewer at once would do.
+    /// Half of each private group serves, if a smaller batch could achieve that.
     Half,
-    /// No zone loses the last agent of a group, where one after the other would do.
+    /// No zone loses its last serving node of a group, if changing one node at a time could avoid that.
     Zone,
-    /// No more agents are changed at once than `rollout.maxUnavailable` says.
+    /// At most `rollout.maxUnavailable` agents are changed at once.
     Batch,
 }
 
-/// Something that a change interrupts, since there is not more of it.
+/// A disruption that cannot be avoided because the cluster is too small.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Notice {
-    /// What cannot be kept.
-    pub rule: Rule,
-    /// What that means, in a sentence.
+pub struct DisruptionWarning {
+    /// The rule that cannot be kept.
+    pub rule: AvailabilityRule,
+    /// The explanation, in one sentence.
     pub text: String,
 }
 
-/// A moment at which something would not hold that could be kept.
+/// A point in the plan that would break a rule, although the cluster is large enough to keep it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Breach {
-    /// What would not hold.
-    pub rule: Rule,
-    /// The round of the forecast, from 1; `None` for a change that is withheld.
+pub struct Violation {
+    /// The rule that would be broken.
+    pub rule: AvailabilityRule,
+    /// The 1-based round of the forecast, or `None` for a deferred change.
     pub round: Option<usize>,
-    /// Who is away already, of those that count.
-    pub away: BTreeSet<NodeName>,
-    /// Why the first of them is.
-    pub why: Option<String>,
-    /// Who would be taken away as well.
-    pub taken: BTreeSet<NodeName>,
-    /// What would then be.
-    pub fails: String,
-    /// What to do instead.
-    pub remedy: String,
+    /// The relevant nodes that are already down.
+    pub already_down: BTreeSet<NodeName>,
+    /// Why the first of those nodes is down.
+    pub down_reason: Option<String>,
+    /// The nodes that the plan would also take down.
+    pub taken_down: BTreeSet<NodeName>,
+    /// A description of the resulting state.
+    pub consequence: String,
+    /// How to avoid the violation.
+    pub hint: String,
 }
 
-impl fmt::Display for Breach {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let number = |many: bool| if many { "are" } else { "is" };
-        if !self.away.is_empty() {
-            write!(f, "{} {} away already", NodeList::of(&self.away), number(self.away.len() > 1))?;
-            if let Some(why) = &self.why {
+        if !self.already_down.is_empty() {
+            write!(
+                f,
+                "{} {} already down",
+                NodeList::new(&self.already_down),
+                number(self.already_down.len() > 1)
+            )?;
+            if let Some(why) = &self.down_reason {
                 write!(f, " ({why})")?;
             }
             f.write_str("; ")?;
         }
-        write!(f, "with {} taken down", NodeList::of(&self.taken))?;
-        match (self.away.is_empty(), self.taken.len() > 1) {
+        write!(f, "with {} taken down", NodeList::new(&self.taken_down))?;
+        match (self.already_down.is_empty(), self.taken_down.len() > 1) {
             (false, _) => f.write_str(" as well")?,
             (true, true) => f.write_str(" at once")?,
             (true, false) => {}
         }
-        write!(f, ", {}", self.fails)
+        write!(f, ", {}", self.consequence)
     }
 }
 
-impl Proof {
-    /// Whether all that can be kept is kept at every moment.
-    pub fn holds(&self) -> bool {
-        self.breaches.is_empty()
+impl DisruptionReport {
+    /// Whether the plan has no violations.
+    pub fn is_safe(&self) -> bool {
+        self.violations.is_empty()
     }
 }
 
-/// Holds every moment of a forecast against what must hold. `changes` tells which components a change interrupts. Pure, and
-/// linear in nodes and steps.
-pub fn prove(
+/// Checks every round of a forecast against the availability rules. `changes` tells which changes restart a
+/// component. The cost is linear in nodes and steps.
+pub fn check_disruption(
     desired: &Desired,
     observed: &Observed,
     forecast: &Forecast,
     changes: &[Change],
     now: Timestamp,
-) -> Proof {
-    let (declared, desired) = (desired, &*desired.as_seen(observed));
-    let live = changes.iter().filter(|change| change.class <= Class::Reload);
+) -> DisruptionReport {
+    let (declared, desired) = (desired, &*desired.adjusted_to(observed));
+    let live = changes.iter().filter(|change| change.class <= ChangeClass::Reload);
     // A change of what has no process of its own restarts nothing.
     let without_process = desired.renderer.names().filter(|name| !desired.renderer.has_process(name));
     let live: BTreeSet<&ComponentName> =
         live.map(|change| &change.component).chain(without_process).collect();
-    let mut posts = Posts::of(declared, desired, observed, now);
-    let mut rules = Rules::new(desired, &posts);
+    let mut capacity = ClusterCapacity::new(declared, desired, observed, now);
+    let mut rules = RuleChecker::new(desired, &capacity);
     rules.note_restores();
-    let below = Below::of(desired);
+    let dependents = Dependents::new(desired);
     for (at, round) in forecast.rounds.iter().enumerate() {
-        let hand = below.hand(&posts, round, &live);
-        rules.judge(&posts, &hand, Some(at + 1));
-        posts.pass(round);
+        let disruption = dependents.round_disruption(&capacity, round, &live);
+        rules.check(&capacity, &disruption, Some(at + 1));
+        capacity.complete_round(round);
     }
-    let left = forecast.rounds.last().map_or(&[][..], |round| &round.withheld);
-    for withheld in left {
-        rules.judge(&posts, &below.withheld(withheld, &live), None);
+    let left = forecast.rounds.last().map_or(&[][..], |round| &round.deferred);
+    for deferred in left {
+        rules.check(&capacity, &dependents.deferred_disruption(deferred, &live), None);
     }
     rules.finish()
 }
 
-/// Who is to be a member no more.
-fn expelled(charter: &Charter) -> Option<&NodeName> {
-    let pending = charter.change.as_ref()?;
-    (pending.what == MemberChange::Expel).then_some(&pending.node)
+/// The member that the pending operation removes, if any.
+fn removed_member(member_list: &MemberList) -> Option<&NodeName> {
+    let pending = member_list.change.as_ref()?;
+    (pending.kind == MemberChange::Remove).then_some(&pending.node)
 }
 
-/// What our own hand takes away at one moment.
+/// Everything that the rollout takes down at one point in the plan.
 #[derive(Debug, Default)]
-struct Hand<'a> {
-    /// By node, the components that its change interrupts.
+struct Disruption<'a> {
+    /// For each node, the components that its change interrupts.
     changed: BTreeMap<&'a NodeName, BTreeSet<&'a ComponentName>>,
-    /// Whose machine is removed.
+    /// The nodes whose machines are deleted.
     removed: BTreeSet<&'a NodeName>,
-    /// What is laid down on all masters together, with what stands on it.
+    /// The components that are restored on all masters at once, and their dependents.
     restored: BTreeSet<&'a ComponentName>,
 }
 
-/// By component, itself and all that stands on it.
-struct Below<'a>(BTreeMap<&'a ComponentName, BTreeSet<&'a ComponentName>>);
+/// Maps each component to itself and all of its transitive dependents.
+struct Dependents<'a>(BTreeMap<&'a ComponentName, BTreeSet<&'a ComponentName>>);
 
-impl<'a> Below<'a> {
-    fn of(desired: &'a Desired) -> Self {
+impl<'a> Dependents<'a> {
+    fn new(desired: &'a Desired) -> Self {
         let renderer = &desired.renderer;
         let mut names: Vec<&ComponentName> = renderer.names().collect();
         names.sort_by_key(|name| std::cmp::Reverse(renderer.wave(name)));
-        let mut below: BTreeMap<_, BTreeSet<&ComponentName>> = BTreeMap::new();
+        let mut dependents: BTreeMap<_, BTreeSet<&ComponentName>> = BTreeMap::new();
         for name in names {
-            let above: BTreeSet<_> = below.get(name).into_iter().flatten().copied().chain([name]).collect();
+            let above: BTreeSet<_> =
+                dependents.get(name).into_iter().flatten().copied().chain([name]).collect();
             for required in renderer.requires(name) {
-                below.entry(required).or_default().extend(&above);
+                dependents.entry(required).or_default().extend(&above);
             }
-            below.insert(name, above);
+            dependents.insert(name, above);
         }
-        Self(below)
+        Self(dependents)
     }
 
-    /// What is interrupted where `differing` are changed.
+    /// The components that are interrupted when `differing` change.
     fn interrupted(
         &self,
         differing: impl IntoIterator<Item = &'a ComponentName>,
@@ -189,39 +197,49 @@ impl<'a> Below<'a> {
         restarted.flat_map(|name| self.0.get(name).into_iter().flatten().copied().chain([name])).collect()
     }
 
-    fn hand(&self, posts: &Posts<'a>, round: &'a Plan, live: &BTreeSet<&ComponentName>) -> Hand<'a> {
-        let mut hand = Hand::default();
+    fn round_disruption(
+        &self,
+        capacity: &ClusterCapacity<'a>,
+        round: &'a Plan,
+        live: &BTreeSet<&ComponentName>,
+    ) -> Disruption<'a> {
+        let mut disruption = Disruption::default();
         for step in &round.steps {
             match &step.action {
-                Action::Publish { manifest, .. } if !manifest.is_for_no_machine() => {
-                    let restored: BTreeSet<_> = posts.restored(manifest).collect();
-                    hand.restored.extend(self.interrupted(restored.iter().copied(), &BTreeSet::new()));
-                    let mut interrupted = self.interrupted(posts.differing(manifest), live);
+                Action::Publish { manifest, .. } if !manifest.is_placeholder() => {
+                    let restored: BTreeSet<_> = capacity.restored(manifest).collect();
+                    disruption.restored.extend(self.interrupted(restored.iter().copied(), &BTreeSet::new()));
+                    let mut interrupted = self.interrupted(capacity.differing(manifest), live);
                     interrupted.extend(self.interrupted(restored.iter().copied(), live));
                     if !interrupted.is_empty() {
-                        hand.changed.insert(&manifest.node, interrupted);
+                        disruption.changed.insert(&manifest.node, interrupted);
                     }
                 }
-                Action::Charter { charter, .. } => {
-                    if let Some(node) = expelled(charter).filter(|node| posts.is_declared(node)) {
-                        hand.changed.entry(node).or_default().extend(posts.held_by(node));
+                Action::SetMembers { member_list, .. } => {
+                    if let Some(node) = removed_member(member_list).filter(|node| capacity.is_declared(node))
+                    {
+                        disruption.changed.entry(node).or_default().extend(capacity.components_on(node));
                     }
                 }
-                Action::Remove { path } => hand.removed.extend(posts.on(path)),
+                Action::Remove { path } => disruption.removed.extend(capacity.node_on(path)),
                 _ => {}
             }
         }
-        hand
+        disruption
     }
 
-    fn withheld(&self, withheld: &'a Withheld, live: &BTreeSet<&ComponentName>) -> Hand<'a> {
-        let interrupted = self.interrupted(&withheld.differing, live);
-        let changed = if interrupted.is_empty() { None } else { Some((&withheld.node, interrupted)) };
-        Hand { changed: changed.into_iter().collect(), ..Hand::default() }
+    fn deferred_disruption(
+        &self,
+        deferred: &'a DeferredChange,
+        live: &BTreeSet<&ComponentName>,
+    ) -> Disruption<'a> {
+        let interrupted = self.interrupted(&deferred.differing, live);
+        let changed = if interrupted.is_empty() { None } else { Some((&deferred.node, interrupted)) };
+        Disruption { changed: changed.into_iter().collect(), ..Disruption::default() }
     }
 }
 
-/// How many of a group of private agents go on serving while others of it are changed or replaced.
-pub(crate) fn least_of_group(all: usize) -> usize {
+/// The minimum number of nodes of a private group that must keep serving during a rollout.
+pub(crate) fn min_serving_in_group(all: usize) -> usize {
     (all / 2).max(1)
 }

@@ -5,4 +5,4 @@ pub(crate) mod disruption;
 pub(crate) mod preflight;
 pub(crate) mod progress;
 
-pub use disruption::{Breach, Notice, Proof, Rule, prove};
+pub use disruption::{AvailabilityRule, DisruptionReport, DisruptionWarning, Violation, check_disruption};

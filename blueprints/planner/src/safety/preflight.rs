@@ -6,117 +6,129 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{NodeName, Role, Timestamp};
-use castrum_model::preflight::{Lack, Report};
+use castrum_model::preflight::{PreflightFailure, PreflightReport};
 
-use crate::cluster::nodes::{Standing, Standings};
+use crate::cluster::nodes::{NodeState, NodeStates};
 use crate::draft::{Draft, Wait};
-use crate::plan::{Area, FailureReason, Subject, WaitReason};
+use crate::plan::{FailureArea, FailureReason, Subject, WaitReason};
 
-/// How often a node measures before it is set aside: what was in the way for a moment only holds up nobody.
+/// How many preflight attempts a node gets before it is marked as failed, so that transient problems are
+/// tolerated.
 const TRIES: u32 = 3;
 
-/// A node that is held back looks again within some seconds; one that does not is judged by what it found before.
-const ANEW_SECONDS: u32 = 20;
+/// How long to wait for a fresh preflight report before the previous one is used. A blocked node rechecks
+/// every few seconds.
+const FRESH_REPORT_SECONDS: u32 = 20;
 
-/// Sets aside whose machine lacks something, and waits for those that are held back.
-pub(crate) fn judge(draft: &mut Draft<'_>, standings: &Standings<'_>) {
-    let held: BTreeMap<&NodeName, &Report> =
-        standings.iter().filter_map(|(name, standing)| Some((*name, held_back(draft, standing)?))).collect();
-    let ripe: BTreeSet<&NodeName> = held
+/// Marks the nodes that failed preflight as failed, and records waits for those that are still retrying.
+pub(crate) fn evaluate(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
+    let blocked: BTreeMap<&NodeName, &PreflightReport> = node_states
         .iter()
-        .filter(|(name, report)| is_ripe(draft, &standings[*name], report))
+        .filter_map(|(name, node_state)| Some((*name, blocking_report(draft, node_state)?)))
+        .collect();
+    let conclusive: BTreeSet<&NodeName> = blocked
+        .iter()
+        .filter(|(name, report)| is_conclusive(draft, &node_states[*name], report))
         .map(|(name, _)| *name)
         .collect();
-    for (name, report) in held.iter().filter(|(name, _)| ripe.contains(*name)) {
-        if let Some(lack) = report.errors().find(|lack| lack.peer.is_none()) {
-            set_aside(draft, standings, name, reason(report, lack));
+    for (name, report) in blocked.iter().filter(|(name, _)| conclusive.contains(*name)) {
+        if let Some(failure) = report.errors().find(|failure| failure.peer.is_none()) {
+            fail_node(draft, node_states, name, reason(report, failure));
         }
     }
-    // Whoever complains first is part of most complaints, so nobody is judged by others before all who look have looked.
-    let looking = held.keys().any(|name| !ripe.contains(name) && !draft.is_set_aside(name));
-    while let Some((name, lack)) = most_complained_of(draft, standings, &held).filter(|_| !looking) {
-        let open = |lack: &&Lack| lack.peer.as_ref().is_none_or(|peer| !draft.is_set_aside(peer));
-        let own = held.get(name).and_then(|report| Some(reason(report, report.errors().find(open)?)));
+    // The first node to report appears in the most failures, so wait for all reports before blaming any node.
+    let still_checking = blocked.keys().any(|name| !conclusive.contains(name) && !draft.is_node_failed(name));
+    while let Some((name, failure)) =
+        likeliest_culprit(draft, node_states, &blocked).filter(|_| !still_checking)
+    {
+        let is_unexcused = |failure: &&PreflightFailure| {
+            failure.peer.as_ref().is_none_or(|peer| !draft.is_node_failed(peer))
+        };
+        let own =
+            blocked.get(name).and_then(|report| Some(reason(report, report.errors().find(is_unexcused)?)));
         let reason =
-            own.unwrap_or_else(|| FailureReason::Preflight { failure: Box::new(lack.clone()), others: 0 });
-        set_aside(draft, standings, name, reason);
+            own.unwrap_or_else(|| FailureReason::Preflight { failure: Box::new(failure.clone()), others: 0 });
+        fail_node(draft, node_states, name, reason);
     }
-    for (name, report) in held {
-        let excused = excused(draft, &standings[name]);
-        let Some(lack) = report.errors_beside(&excused).next() else { continue };
+    for (name, report) in blocked {
+        let excused = excused_peers(draft, &node_states[name]);
+        let Some(failure) = report.errors_excluding(&excused).next() else { continue };
         draft.wait(Wait {
             subject: Subject::Preflight { node: name.clone() },
             waits_for: WaitReason::Preflight,
-            last_seen: reason(report, lack).to_string(),
-            since: since(&standings[name]),
+            last_seen: reason(report, failure).to_string(),
+            since: reported_at(&node_states[name]),
             node: Some(name.clone()),
         });
     }
 }
 
-/// Whether a node has looked often enough, and since this run began: what was lacking before may have been mended.
-fn is_ripe(draft: &mut Draft<'_>, standing: &Standing<'_>, report: &Report) -> bool {
+/// Whether the report is final: the node has tried often enough, and again since this run began, in case the
+/// problem was fixed.
+fn is_conclusive(draft: &mut Draft<'_>, node_state: &NodeState<'_>, report: &PreflightReport) -> bool {
     match draft.observed.listening_since {
         _ if report.attempt < TRIES => false,
         None => true,
-        Some(begun) => since(standing) >= begun || draft.overdue(begun, ANEW_SECONDS),
+        Some(begun) => reported_at(node_state) >= begun || draft.overdue(begun, FRESH_REPORT_SECONDS),
     }
 }
 
-/// What a node found of what it is asked for now, if that keeps everything from it.
-fn held_back<'a>(draft: &Draft<'_>, standing: &Standing<'a>) -> Option<&'a Report> {
-    let asked = draft.desired.preflight.get(&standing.node.role)?;
-    let report = standing.heard?.status.preflight.as_ref()?;
-    (report.holds && report.of == asked.of).then_some(report)
+/// The node's preflight report, if it is for the current requirements and blocks installation.
+fn blocking_report<'a>(draft: &Draft<'_>, node_state: &NodeState<'a>) -> Option<&'a PreflightReport> {
+    let required = draft.desired.preflight.get(&node_state.node.role)?;
+    let report = node_state.heartbeat?.status.preflight.as_ref()?;
+    (report.blocks_install && report.requirements_digest == required.digest).then_some(report)
 }
 
-/// The nodes with which what is lacking is theirs to mend, and keeps nothing back on this one.
-pub(crate) fn excused(draft: &Draft<'_>, standing: &Standing<'_>) -> BTreeSet<NodeName> {
-    let heard = standing.heard.or_else(|| standing.seen?.heard.as_ref());
-    let Some(report) = heard.and_then(|heard| heard.status.preflight.as_ref()) else {
+/// The peers whose connectivity failures do not block this node.
+pub(crate) fn excused_peers(draft: &Draft<'_>, node_state: &NodeState<'_>) -> BTreeSet<NodeName> {
+    let heartbeat = node_state.heartbeat.or_else(|| node_state.observed?.heartbeat.as_ref());
+    let Some(report) = heartbeat.and_then(|heartbeat| heartbeat.status.preflight.as_ref()) else {
         return BTreeSet::new();
     };
-    // What was excused once stays so: a node that goes on is not asked again.
-    let excused = |peer: &&NodeName| !report.holds || draft.is_set_aside(peer);
+    // An excused peer stays excused, because a node that has proceeded does not check again.
+    let excused = |peer: &&NodeName| !report.blocks_install || draft.is_node_failed(peer);
     report.error_peers().filter(excused).cloned().collect()
 }
 
-/// Of the held back nodes that are not set aside yet, the one that is part of most of what is lacking between two; and a lack.
-fn most_complained_of<'a>(
+/// The blocked node, not yet marked as failed, that is involved in the most connectivity failures, and one of
+/// those failures.
+fn likeliest_culprit<'a>(
     draft: &Draft<'_>,
-    standings: &Standings<'a>,
-    held: &BTreeMap<&'a NodeName, &'a Report>,
-) -> Option<(&'a NodeName, &'a Lack)> {
-    let mut complaints: BTreeMap<&NodeName, (BTreeSet<&NodeName>, &Lack)> = BTreeMap::new();
-    for (name, report) in held {
-        for lack in report.errors() {
-            let Some((peer, _)) = lack.peer.as_ref().and_then(|peer| standings.get_key_value(peer)) else {
+    node_states: &NodeStates<'a>,
+    blocked: &BTreeMap<&'a NodeName, &'a PreflightReport>,
+) -> Option<(&'a NodeName, &'a PreflightFailure)> {
+    let mut complaints: BTreeMap<&NodeName, (BTreeSet<&NodeName>, &PreflightFailure)> = BTreeMap::new();
+    for (name, report) in blocked {
+        for failure in report.errors() {
+            let Some((peer, _)) = failure.peer.as_ref().and_then(|peer| node_states.get_key_value(peer))
+            else {
                 continue;
             };
-            if draft.is_set_aside(name) || draft.is_set_aside(peer) {
+            if draft.is_node_failed(name) || draft.is_node_failed(peer) {
                 continue;
             }
             for (one, other) in [(*name, *peer), (*peer, *name)] {
-                complaints.entry(one).or_insert_with(|| (BTreeSet::new(), lack)).0.insert(other);
+                complaints.entry(one).or_insert_with(|| (BTreeSet::new(), failure)).0.insert(other);
             }
         }
     }
-    let candidates = complaints.into_iter().filter(|(name, _)| held.contains_key(name));
+    let candidates = complaints.into_iter().filter(|(name, _)| blocked.contains_key(name));
     let worst = candidates
-        .max_by_key(|(name, (others, _))| (others.len(), standings[name].node.role != Role::Master, *name));
-    worst.map(|(name, (_, lack))| (name, lack))
+        .max_by_key(|(name, (others, _))| (others.len(), node_states[name].node.role != Role::Master, *name));
+    worst.map(|(name, (_, failure))| (name, failure))
 }
 
-fn set_aside(draft: &mut Draft<'_>, standings: &Standings<'_>, name: &NodeName, reason: FailureReason) {
-    draft.set_aside(name, reason, since(&standings[name]), Area::Preflight);
+fn fail_node(draft: &mut Draft<'_>, node_states: &NodeStates<'_>, name: &NodeName, reason: FailureReason) {
+    draft.fail_node(name, reason, reported_at(&node_states[name]), FailureArea::Preflight);
 }
 
-/// Since when it has been so, by the installer's clock.
-fn since(standing: &Standing<'_>) -> Timestamp {
-    let Some(heard) = standing.heard else { return Timestamp(0) };
-    heard.status.preflight.as_ref().map_or(heard.at, |report| heard.by_our_clock(report.at))
+/// When the node produced its preflight report, by the CLI's clock.
+fn reported_at(node_state: &NodeState<'_>) -> Timestamp {
+    let Some(heartbeat) = node_state.heartbeat else { return Timestamp(0) };
+    heartbeat.status.preflight.as_ref().map_or(heartbeat.at, |report| heartbeat.to_local_time(report.at))
 }
 
-fn reason(report: &Report, lack: &Lack) -> FailureReason {
-    FailureReason::Preflight { failure: Box::new(lack.clone()), others: report.errors().count() - 1 }
+fn reason(report: &PreflightReport, failure: &PreflightFailure) -> FailureReason {
+    FailureReason::Preflight { failure: Box::new(failure.clone()), others: report.errors().count() - 1 }
 }

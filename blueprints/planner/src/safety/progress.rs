@@ -5,217 +5,235 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::membership::Charter;
+use castrum_model::membership::MemberList;
 use castrum_model::names::{ComponentName, NodeName, Role};
 use castrum_model::status::Phase;
 
 use super::crash_loop;
 use crate::cluster::nodes::{
-    Standing, Standings, awaited_since, fell_back, given_up, is_open, is_withheld, settle_seconds,
+    NodeState, NodeStates, active_rollback, failed_agent_update, has_publish_failed, is_enabled,
+    ready_timeout_seconds, waiting_since,
 };
-use crate::cluster::readiness::Survey;
+use crate::cluster::readiness::ClusterReadiness;
 use crate::cluster::{members, restores};
 use crate::draft::Draft;
 
-/// What is hopeless; mostly nothing is.
+/// The nodes and components that cannot become ready in this run. Usually there are none.
 #[derive(Default)]
-pub(crate) struct Hope<'a> {
-    hopeless: BTreeMap<&'a ComponentName, BTreeSet<&'a NodeName>>,
-    /// Nodes that are set aside, gave up their agent, did not get or take up their manifest in time, or carry something that
-    /// did not become healthy in time.
+pub(crate) struct ProgressAnalysis<'a> {
+    stalled_components: BTreeMap<&'a ComponentName, BTreeSet<&'a NodeName>>,
+    /// The nodes that are marked as failed, had a failed agent update or a rollback, did not get or apply
+    /// their manifest in time, or have a component that timed out.
     stuck: BTreeSet<&'a NodeName>,
-    /// Whether nobody else becomes a member of what has members.
+    /// Whether membership can no longer change in this run.
     members_stuck: bool,
 }
 
-impl<'a> Hope<'a> {
-    pub(crate) fn of(draft: &Draft<'a>, standings: &Standings<'a>, survey: &Survey<'a>) -> Self {
-        let stuck = |(name, standing): (&&'a NodeName, &Standing<'a>)| {
-            let carried = &draft.desired.carried[&standing.node.role];
-            let resigned = standing.heard.is_some_and(|heard| given_up(draft.desired, heard).is_some());
-            let overdue = || carried.iter().any(|c| is_overdue(draft, standing, c));
-            let fell = || fell_back(draft.desired, name, standing).is_some();
-            let late = || manifest_is_overdue(draft, standing) || is_withheld(draft, name, standing);
-            let stuck = standing.set_aside || resigned || overdue() || late() || fell();
+impl<'a> ProgressAnalysis<'a> {
+    pub(crate) fn new(
+        draft: &Draft<'a>,
+        node_states: &NodeStates<'a>,
+        readiness: &ClusterReadiness<'a>,
+    ) -> Self {
+        let stuck = |(name, node_state): (&&'a NodeName, &NodeState<'a>)| {
+            let components = &draft.desired.role_components[&node_state.node.role];
+            let agent_update_failed = node_state
+                .heartbeat
+                .is_some_and(|heartbeat| failed_agent_update(draft.desired, heartbeat).is_some());
+            let overdue = || components.iter().any(|c| is_overdue(draft, node_state, c));
+            let rolled_back = || active_rollback(draft.desired, name, node_state).is_some();
+            let late =
+                || manifest_is_overdue(draft, node_state) || has_publish_failed(draft, name, node_state);
+            let stuck = node_state.failed || agent_update_failed || overdue() || late() || rolled_back();
             stuck.then_some(*name)
         };
-        let mut hope = Self { stuck: standings.iter().filter_map(stuck).collect(), ..Self::default() };
-        let stuck = hope.stuck.iter().map(|node| (*node).clone());
-        hope.members_stuck = are_stuck(draft, standings, stuck);
-        if hope.members_stuck {
-            let is_gone = |(_, standing): &(&&NodeName, &Standing<'_>)| {
-                !draft.observed.resources.contains_key(&standing.node.machine)
+        let mut analysis = Self { stuck: node_states.iter().filter_map(stuck).collect(), ..Self::default() };
+        let stuck = analysis.stuck.iter().map(|node| (*node).clone());
+        analysis.members_stuck = is_membership_stuck(draft, node_states, stuck);
+        if analysis.members_stuck {
+            let is_gone = |(_, node_state): &(&&NodeName, &NodeState<'_>)| {
+                !draft.observed.resources.contains_key(&node_state.node.machine)
             };
-            // Members whose machines are gone get others once they are expelled.
+            // A member without a machine only gets a new one after it is removed, which can no longer happen.
             let members =
-                standings.iter().filter(|(name, _)| members::seat_of(draft.desired, name).is_some());
-            hope.stuck.extend(members.filter(is_gone).map(|(name, _)| *name));
+                node_states.iter().filter(|(name, _)| members::find_member(draft.desired, name).is_some());
+            analysis.stuck.extend(members.filter(is_gone).map(|(name, _)| *name));
         }
-        if hope.stuck.is_empty()
-            && !hope.members_stuck
-            && !survey.depot_is_stuck
+        if analysis.stuck.is_empty()
+            && !analysis.members_stuck
+            && !readiness.uploads_stalled
             && draft.observed.failures.is_empty()
         {
-            return hope;
+            return analysis;
         }
         let renderer = &draft.desired.renderer;
         let mut names: Vec<&'a ComponentName> = renderer.names().collect();
         names.sort_by_key(|name| (renderer.wave(name), *name));
         for name in names {
-            let carriers = standings.iter().filter(|(_, s)| renderer.roles(name).contains(&s.node.role));
-            let hopeless = carriers.filter(|(node, s)| hope.is_lost(draft, survey, node, s, name));
-            let hopeless: BTreeSet<&NodeName> = hopeless.map(|(node, _)| *node).collect();
-            hope.hopeless.insert(name, hopeless);
-            hope.follow_founder(draft, standings, survey, name);
+            let instances = node_states.iter().filter(|(_, s)| renderer.roles(name).contains(&s.node.role));
+            let stalled =
+                instances.filter(|(node, s)| analysis.cannot_become_ready(draft, readiness, node, s, name));
+            let stalled: BTreeSet<&NodeName> = stalled.map(|(node, _)| *node).collect();
+            analysis.stalled_components.insert(name, stalled);
+            analysis.propagate_bootstrap_stall(draft, node_states, readiness, name);
         }
-        hope
+        analysis
     }
 
-    /// Whether waiting for a component on a node is no use in this run.
-    pub(crate) fn is_hopeless(&self, name: &ComponentName, node: &NodeName) -> bool {
-        self.hopeless.get(name).is_some_and(|nodes| nodes.contains(node))
+    /// Whether the component cannot become ready on the node in this run.
+    pub(crate) fn is_component_stalled(&self, name: &ComponentName, node: &NodeName) -> bool {
+        self.stalled_components.get(name).is_some_and(|nodes| nodes.contains(node))
     }
 
-    /// Whether nobody becomes a member any more, or ceases to be one.
+    /// Whether no member can be added or removed in this run.
     pub(crate) fn are_members_stuck(&self) -> bool {
         self.members_stuck
     }
 
-    /// Whether a node will not settle in this run.
+    /// Whether the node cannot become ready in this run.
     pub(crate) fn is_stuck(&self, node: &NodeName) -> bool {
         self.stuck.contains(node)
     }
 
-    /// Whether a founder does nothing more in this run for what is restored.
-    fn is_away(
+    /// Whether the bootstrap node of a restore can do nothing more in this run.
+    fn is_bootstrap_node_lost(
         &self,
         draft: &Draft<'a>,
-        standings: &Standings<'a>,
+        node_states: &NodeStates<'a>,
         name: &ComponentName,
-        founder: &NodeName,
+        bootstrap_node: &NodeName,
     ) -> bool {
-        let away = |standing| restores::is_away(draft, standing, name);
-        self.is_stuck(founder) || standings.get(founder).is_none_or(away)
+        let away = |node_state| restores::is_excluded(draft, node_state, name);
+        self.is_stuck(bootstrap_node) || node_states.get(bootstrap_node).is_none_or(away)
     }
 
-    fn is_lost(
+    fn cannot_become_ready(
         &self,
         draft: &Draft<'a>,
-        survey: &Survey<'a>,
+        readiness: &ClusterReadiness<'a>,
         node: &NodeName,
-        standing: &Standing<'a>,
+        node_state: &NodeState<'a>,
         name: &ComponentName,
     ) -> bool {
-        if standing.set_aside {
+        if node_state.failed {
             return true;
         }
-        if is_open(standing, name) {
-            return is_overdue(draft, standing, name);
+        if is_enabled(node_state, name) {
+            return is_overdue(draft, node_state, name);
         }
-        if self.members_stuck && members::is_kept_out(draft.desired, node, standing.node, name) {
+        if self.members_stuck && members::awaits_membership(draft.desired, node, node_state.node, name) {
             return true;
         }
         let renderer = &draft.desired.renderer;
-        let lacks_bundle = || renderer.bundle(name).is_some_and(|b| !survey.blobs.contains(&b.digest));
-        if survey.depot_is_stuck && lacks_bundle() {
+        let lacks_bundle = || renderer.bundle(name).is_some_and(|b| !readiness.blobs.contains(&b.digest));
+        if readiness.uploads_stalled && lacks_bundle() {
             return true;
         }
         renderer.requires(name).iter().any(|required| {
-            let here = renderer.roles(required).contains(&standing.node.role);
+            let here = renderer.roles(required).contains(&node_state.node.role);
             let quorum = renderer.is_quorum(required);
-            (here && self.is_hopeless(required, node))
-                || ((!here || quorum) && !self.can_suffice(survey, required, quorum))
+            (here && self.is_component_stalled(required, node))
+                || ((!here || quorum) && !self.can_suffice(readiness, required, quorum))
         })
     }
 
-    /// Whether enough nodes can still be healthy with `name` for whoever requires it from elsewhere.
-    fn can_suffice(&self, survey: &Survey<'a>, name: &ComponentName, quorum: bool) -> bool {
-        let (_, (carriers, aside, _)) = survey.place_of(name);
-        let lost = self.hopeless.get(name).map_or(0, BTreeSet::len);
-        carriers.saturating_sub(lost) >= Survey::needed(carriers, aside, quorum)
+    /// Whether enough instances of `name` can still become healthy for dependents on other nodes.
+    fn can_suffice(&self, readiness: &ClusterReadiness<'a>, name: &ComponentName, quorum: bool) -> bool {
+        let (_, (total, failed, _)) = readiness.instance_counts(name);
+        let lost = self.stalled_components.get(name).map_or(0, BTreeSet::len);
+        total.saturating_sub(lost) >= ClusterReadiness::needed(total, failed, quorum)
     }
 
-    /// Nobody can join what can no longer be founded.
-    fn follow_founder(
+    /// Stalls a component on all nodes if it can no longer be bootstrapped.
+    fn propagate_bootstrap_stall(
         &mut self,
         draft: &Draft<'a>,
-        standings: &Standings<'a>,
-        survey: &Survey<'a>,
+        node_states: &NodeStates<'a>,
+        readiness: &ClusterReadiness<'a>,
         name: &'a ComponentName,
     ) {
         let desired = draft.desired;
-        let restored = survey.restores.is_closed(name);
-        if !desired.renderer.has_membership(name) || (survey.is_founded(name) && !restored) {
+        let restored = readiness.restores.is_closed(name);
+        if !desired.renderer.has_membership(name) || (readiness.is_bootstrapped(name) && !restored) {
             return;
         }
-        let carries = |s: &Standing<'_>| desired.renderer.roles(name).contains(&s.node.role);
+        let runs_component = |s: &NodeState<'_>| desired.renderer.roles(name).contains(&s.node.role);
         let lost = match desired.state.bootstrap_nodes().get(name) {
-            Some(founder) => {
-                self.is_hopeless(name, founder) || (restored && self.is_away(draft, standings, name, founder))
+            Some(bootstrap_node) => {
+                self.is_component_stalled(name, bootstrap_node)
+                    || (restored && self.is_bootstrap_node_lost(draft, node_states, name, bootstrap_node))
             }
-            None => standings
+            None => node_states
                 .iter()
-                .filter(|(_, s)| s.node.role == Role::Master && carries(s))
-                .all(|(node, _)| self.is_hopeless(name, node)),
+                .filter(|(_, s)| s.node.role == Role::Master && runs_component(s))
+                .all(|(node, _)| self.is_component_stalled(name, node)),
         };
         if lost {
-            let all = standings.iter().filter(|(_, s)| carries(s)).map(|(node, _)| *node);
-            self.hopeless.insert(name, all.collect());
+            let all = node_states.iter().filter(|(_, s)| runs_component(s)).map(|(node, _)| *node);
+            self.stalled_components.insert(name, all.collect());
         }
     }
 }
 
-fn is_overdue(draft: &Draft<'_>, standing: &Standing<'_>, name: &ComponentName) -> bool {
-    let Some(heard) = standing.heard else { return false };
-    if !is_open(standing, name)
-        || heard.status.components.get(name).is_some_and(|status| status.phase == Phase::Healthy)
+fn is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>, name: &ComponentName) -> bool {
+    let Some(heartbeat) = node_state.heartbeat else { return false };
+    if !is_enabled(node_state, name)
+        || heartbeat.status.components.get(name).is_some_and(|status| status.phase == Phase::Healthy)
     {
         return false;
     }
-    let limit = u64::from(settle_seconds(draft.desired, heard)) * 1000;
+    let limit = u64::from(ready_timeout_seconds(draft.desired, heartbeat)) * 1000;
     let grace = u64::from(crash_loop::GRACE_SECONDS) * 1000;
-    awaited_since(standing, name, draft.now).plus(limit) <= draft.now
-        || crash_loop::since(draft, standing, name).is_some_and(|since| since.plus(grace) <= draft.now)
+    waiting_since(node_state, name, draft.now).plus(limit) <= draft.now
+        || crash_loop::crashing_since(draft, node_state, name)
+            .is_some_and(|since| since.plus(grace) <= draft.now)
 }
 
-/// Whether the node should have taken up its manifest by now.
-fn manifest_is_overdue(draft: &Draft<'_>, standing: &Standing<'_>) -> bool {
-    let Some(seen) = standing.heard.and(standing.seen) else { return false };
-    let limit = u64::from(draft.desired.limits.settle_seconds) * 1000;
-    seen.awaited().is_some() && seen.published_at.unwrap_or(draft.now).plus(limit) <= draft.now
+/// Whether the node should have applied its manifest by now.
+fn manifest_is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
+    let Some(observation) = node_state.heartbeat.and(node_state.observed) else { return false };
+    let limit = u64::from(draft.desired.limits.ready_seconds) * 1000;
+    observation.pending_manifest().is_some()
+        && observation.published_at.unwrap_or(draft.now).plus(limit) <= draft.now
 }
 
-/// Whether nothing in this run changes the members any more: some of them will not settle, are gone with the majority, or did not
-/// do in time what they were asked to, or are not fit for it for so long, or it could not be written down.
-fn are_stuck(
+/// Whether membership can no longer change in this run: a member is stuck, the majority is gone, an operation
+/// or an upgrade gate timed out, or the member list could not be recorded.
+fn is_membership_stuck(
     draft: &Draft<'_>,
-    standings: &Standings<'_>,
+    node_states: &NodeStates<'_>,
     mut stuck: impl Iterator<Item = NodeName>,
 ) -> bool {
     let desired = draft.desired;
-    if !members::are_pinned(desired) {
-        let given_up = |name: &ComponentName| {
-            draft.has_given_up(&members::charter_id(name, members::first_serial(desired, name)))
+    if !members::has_all_member_lists(desired) {
+        let has_failed = |name: &ComponentName| {
+            draft.has_failed_permanently(&members::member_list_step_id(
+                name,
+                members::first_serial(desired, name),
+            ))
         };
-        return desired.renderer.chartered().into_iter().any(given_up);
+        return desired.renderer.components_with_member_list().into_iter().any(has_failed);
     }
-    let (there, all) = members::seats_there(desired, draft.observed);
-    let patience = u64::from(desired.limits.settle_seconds) * 1000;
-    let in_vain = |name: &ComponentName, charter: &Charter| {
-        let asked = charter.change.as_ref().and_then(|pending| standings.get_key_value(&pending.asked));
-        let status = asked.and_then(|(_, asked)| asked.heard?.status.components.get(name));
-        let since = members::asked_since(draft, asked, name, charter);
-        status.is_none_or(|status| status.seated != Some(charter.serial)) && since.plus(patience) <= draft.now
+    let (present, all) = members::count_present_members(desired, draft.observed);
+    let timeout_ms = u64::from(desired.limits.ready_seconds) * 1000;
+    let has_timed_out = |name: &ComponentName, member_list: &MemberList| {
+        let executor =
+            member_list.change.as_ref().and_then(|pending| node_states.get_key_value(&pending.executor));
+        let status = executor.and_then(|(_, executor)| executor.heartbeat?.status.components.get(name));
+        let since = members::operation_requested_at(draft, executor, name, member_list);
+        status.is_none_or(|status| status.last_member_operation != Some(member_list.serial))
+            && since.plus(timeout_ms) <= draft.now
     };
-    let unfit = |name| {
-        let lacks = members::unreplicated(draft, standings, name, None);
-        lacks.is_some_and(|lacks| lacks.since.plus(patience) <= draft.now)
+    let gate_timed_out = |name| {
+        let unmet = members::unmet_upgrade_gate(draft, node_states, name, None);
+        unmet.is_some_and(|unmet| unmet.since.plus(timeout_ms) <= draft.now)
     };
-    let no_use = |(name, charter): (&ComponentName, &Charter)| {
-        in_vain(name, charter) || draft.has_given_up(&members::charter_id(name, charter.serial + 1))
+    let is_stalled = |(name, member_list): (&ComponentName, &MemberList)| {
+        has_timed_out(name, member_list)
+            || draft.has_failed_permanently(&members::member_list_step_id(name, member_list.serial + 1))
     };
-    there <= all / 2
-        || stuck.any(|node| members::seat_of(desired, &node).is_some())
-        || desired.renderer.chartered().into_iter().any(unfit)
-        || desired.state.members().iter().any(no_use)
+    present <= all / 2
+        || stuck.any(|node| members::find_member(desired, &node).is_some())
+        || desired.renderer.components_with_member_list().into_iter().any(gate_timed_out)
+        || desired.state.members().iter().any(is_stalled)
 }

@@ -1,21 +1,21 @@
-//! Resolving and fetching against a package archive in a folder, with apt as it is.
+//! Tests resolving and fetching with the real apt against a package archive in a local directory.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
-use super::super::{Apt, Lists, Progress, fetch, resolve};
+use super::super::{Apt, ListFreshness, Progress, fetch, resolve};
 use super::*;
 
-/// A package archive in a folder, and an apt that knows no other.
+/// A package archive in a temporary directory, and an `Apt` that uses only this archive.
 struct Archive {
-    bench: Bench,
+    fixture: TestCache,
     apt: Apt,
     options: Vec<(&'static str, String)>,
 }
 
-/// Name, version, and further lines of its control paragraph.
+/// A package's name, version and extra control paragraph lines.
 type Entry = (&'static str, &'static str, &'static str);
 
 impl Archive {
@@ -24,8 +24,8 @@ impl Archive {
     }
 
     fn with_trust(entries: &[Entry], trust: &str) -> Self {
-        let bench = Bench::new();
-        let root = bench.dir.path();
+        let fixture = TestCache::new();
+        let root = fixture.dir.path();
         let mut list = String::new();
         fs::create_dir_all(root.join("archive")).unwrap();
         fs::create_dir_all(root.join("lists/partial")).unwrap();
@@ -56,14 +56,14 @@ impl Archive {
             ("Dir::State::lists", at("lists/")),
         ];
         let apt = options.iter().fold(Apt::default(), |apt, (item, value)| apt.with_option(item, value));
-        let archive = Self { bench, apt, options };
+        let archive = Self { fixture, apt, options };
         archive.update();
         archive
     }
 
-    /// Reads the archive's list. The machine's own hooks stay out of it.
+    /// Runs `apt-get update` for this archive, without the local machine's apt hooks.
     fn update(&self) {
-        let config = self.bench.dir.path().join("apt.conf");
+        let config = self.fixture.dir.path().join("apt.conf");
         fs::write(&config, "Dir::Etc::parts \"/dev/null\";\nDir::Etc::main \"/dev/null\";\n").unwrap();
         let mut command = Command::new("apt-get");
         command.env("APT_CONFIG", config).args(["-qq", "-o", "Acquire::AllowInsecureRepositories=true"]);
@@ -76,17 +76,17 @@ impl Archive {
         assert!(status.success());
     }
 
-    async fn locked(&self, order: &Order) -> Result<Vec<LockedPackage>, ArtifactError> {
+    async fn resolve(&self, order: &ArtifactSpec) -> Result<Vec<LockedPackage>, ArtifactError> {
         let orders = BTreeMap::from([(component("app"), order.clone())]);
-        Ok(resolve(&self.apt, &self.bench.cache, &orders, Lists::Held)
+        Ok(resolve(&self.apt, &self.fixture.cache, &orders, ListFreshness::Cached)
             .await?
             .remove(&component("app"))
             .unwrap())
     }
 
-    async fn fetched(&self, packages: &[LockedPackage]) -> Result<(), ArtifactError> {
+    async fn fetch(&self, packages: &[LockedPackage]) -> Result<(), ArtifactError> {
         let locked = BTreeMap::from([(component("app"), packages.to_vec())]);
-        fetch(&self.apt, &self.bench.cache, &BTreeMap::new(), &locked, &|_| ()).await
+        fetch(&self.apt, &self.fixture.cache, &BTreeMap::new(), &locked, &|_| ()).await
     }
 }
 
@@ -97,7 +97,7 @@ const SMALL: [Entry; 4] = [
     ("deeper", "1", ""),
 ];
 
-fn spelled(packages: &[LockedPackage]) -> Vec<String> {
+fn describe(packages: &[LockedPackage]) -> Vec<String> {
     packages
         .iter()
         .map(|package| format!("{} {} {}", package.name, package.version, package.architecture))
@@ -105,42 +105,47 @@ fn spelled(packages: &[LockedPackage]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn packages_are_pinned_fetched_and_found_again() {
+async fn packages_are_pinned_fetched_and_cached() {
     let archive = Archive::new(&SMALL);
-    let packages = archive.locked(&order(&["app"], &["base"])).await.unwrap();
-    assert_eq!(spelled(&packages), ["app 1:2.0-1+b1 all", "library 1.0~rc1 all"]);
-    let told = Mutex::new(Vec::new());
+    let packages = archive.resolve(&deb_spec(&["app"], &["base"])).await.unwrap();
+    assert_eq!(describe(&packages), ["app 1:2.0-1+b1 all", "library 1.0~rc1 all"]);
+    let updates = Mutex::new(Vec::new());
     let locked = BTreeMap::from([(component("app"), packages.clone())]);
-    let listener = |progress: Progress| told.lock().unwrap().push(progress);
-    fetch(&archive.apt, &archive.bench.cache, &BTreeMap::new(), &locked, &listener).await.unwrap();
+    let listener = |progress: Progress| updates.lock().unwrap().push(progress);
+    fetch(&archive.apt, &archive.fixture.cache, &BTreeMap::new(), &locked, &listener).await.unwrap();
     for package in &packages {
-        let bytes = fs::read(archive.bench.cache.blob_path(&package.sha256)).unwrap();
+        let bytes = fs::read(archive.fixture.cache.blob_path(&package.sha256)).unwrap();
         assert_eq!((Digest::of(&bytes), bytes.len() as u64), (package.sha256.clone(), package.size));
-        let last =
-            told.lock().unwrap().iter().rfind(|progress| progress.artifact == package.name).cloned().unwrap();
+        let last = updates
+            .lock()
+            .unwrap()
+            .iter()
+            .rfind(|progress| progress.artifact == package.name)
+            .cloned()
+            .unwrap();
         assert_eq!((last.done, last.total), (package.size, package.size));
     }
-    assert!(archive.bench.leftovers().is_empty());
-    // What is in the cache is not asked for again.
-    fs::remove_dir_all(archive.bench.dir.path().join("archive")).unwrap();
-    archive.fetched(&packages).await.unwrap();
+    assert!(archive.fixture.leftovers().is_empty());
+    // Cached packages are not downloaded again.
+    fs::remove_dir_all(archive.fixture.dir.path().join("archive")).unwrap();
+    archive.fetch(&packages).await.unwrap();
 }
 
 #[tokio::test]
-async fn components_that_exclude_each_other_are_solved_one_by_one() {
+async fn conflicting_components_are_solved_separately() {
     let archive = Archive::new(&[
         ("light", "1", "Conflicts: full\nDepends: shared\n"),
         ("full", "1", "Depends: shared\n"),
         ("shared", "1", ""),
     ]);
     let orders = BTreeMap::from([
-        (component("one"), order(&["light"], &[])),
-        (component("two"), order(&["full"], &[])),
+        (component("one"), deb_spec(&["light"], &[])),
+        (component("two"), deb_spec(&["full"], &[])),
     ]);
-    let pinned = resolve(&archive.apt, &archive.bench.cache, &orders, Lists::Held).await.unwrap();
-    assert_eq!(spelled(&pinned[&component("one")]), ["light 1 all", "shared 1 all"]);
-    assert_eq!(spelled(&pinned[&component("two")]), ["full 1 all", "shared 1 all"]);
-    let error = archive.locked(&order(&["light", "full"], &[])).await.unwrap_err();
+    let pinned = resolve(&archive.apt, &archive.fixture.cache, &orders, ListFreshness::Cached).await.unwrap();
+    assert_eq!(describe(&pinned[&component("one")]), ["light 1 all", "shared 1 all"]);
+    assert_eq!(describe(&pinned[&component("two")]), ["full 1 all", "shared 1 all"]);
+    let error = archive.resolve(&deb_spec(&["light", "full"], &[])).await.unwrap_err();
     assert!(
         matches!(&error, ArtifactError::Unsatisfiable { packages, .. } if packages == "full light"),
         "{error:?}"
@@ -148,52 +153,52 @@ async fn components_that_exclude_each_other_are_solved_one_by_one() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_had_is_named_with_a_remedy() {
+async fn unavailable_packages_are_reported_with_a_hint() {
     let archive = Archive::new(&SMALL);
-    let error = archive.locked(&order(&["nosuch"], &[])).await.unwrap_err();
+    let error = archive.resolve(&deb_spec(&["nosuch"], &[])).await.unwrap_err();
     assert!(matches!(&error, ArtifactError::UnknownPackage { name } if name == "nosuch"), "{error:?}");
-    assert!(error.remedy().unwrap().contains("apt-get update"));
+    assert!(error.hint().unwrap().contains("apt-get update"));
 
-    let mut packages = archive.locked(&order(&["app"], &["base"])).await.unwrap();
+    let mut packages = archive.resolve(&deb_spec(&["app"], &["base"])).await.unwrap();
     packages[0].version = "0.9".to_owned();
-    let error = archive.fetched(&packages).await.unwrap_err();
-    assert_eq!(error.to_string(), "`app` 0.9, as pinned, is no longer in the archive");
-    assert!(error.remedy().unwrap().contains("castrum.lock"));
+    let error = archive.fetch(&packages).await.unwrap_err();
+    assert_eq!(error.to_string(), "pinned package `app` 0.9 is no longer in the archive");
+    assert!(error.hint().unwrap().contains("castrum.lock"));
 
-    fs::remove_dir_all(archive.bench.dir.path().join("lists")).unwrap();
-    let error = archive.locked(&order(&["app"], &[])).await.unwrap_err();
-    assert!(matches!(error, ArtifactError::NoLists), "{error:?}");
-    assert!(archive.bench.leftovers().is_empty());
+    fs::remove_dir_all(archive.fixture.dir.path().join("lists")).unwrap();
+    let error = archive.resolve(&deb_spec(&["app"], &[])).await.unwrap_err();
+    assert!(matches!(error, ArtifactError::NoPackageLists), "{error:?}");
+    assert!(archive.fixture.leftovers().is_empty());
 }
 
 #[tokio::test]
-async fn other_bytes_never_get_a_name() {
+async fn downloads_with_a_wrong_digest_are_not_cached() {
     let archive = Archive::new(&SMALL);
-    let packages = archive.locked(&order(&["app"], &["base"])).await.unwrap();
-    let blobs = archive.bench.dir.path().join("cache/blobs");
+    let packages = archive.resolve(&deb_spec(&["app"], &["base"])).await.unwrap();
+    let blobs = archive.fixture.dir.path().join("cache/blobs");
 
     let mut other = packages.clone();
     other[0].sha256 = Digest::of(b"other");
-    let error = archive.fetched(&other[..1]).await.unwrap_err();
+    let error = archive.fetch(&other[..1]).await.unwrap_err();
     assert!(matches!(&error, ArtifactError::WrongDigest { name, .. } if name == "app"), "{error:?}");
     assert!(entries(&blobs).is_empty());
 
-    let path = archive.bench.dir.path().join("archive/app_1.2.0-1+b1_all.deb");
+    let path = archive.fixture.dir.path().join("archive/app_1.2.0-1+b1_all.deb");
     let mut bytes = fs::read(&path).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&path, bytes).unwrap();
-    let error = archive.fetched(&packages[..1]).await.unwrap_err();
+    let error = archive.fetch(&packages[..1]).await.unwrap_err();
     let known = matches!(error, ArtifactError::StaleLists { .. } | ArtifactError::WrongDigest { .. });
     assert!(known, "{error:?}");
     assert!(entries(&blobs).is_empty());
-    assert!(archive.bench.leftovers().is_empty());
+    assert!(archive.fixture.leftovers().is_empty());
 }
 
 #[tokio::test]
-async fn what_apt_cannot_authenticate_is_not_fetched() {
+async fn unauthenticated_packages_are_not_fetched() {
     let archive = Archive::with_trust(&SMALL, "");
-    let packages = archive.locked(&order(&["deeper"], &[])).await.unwrap();
-    let error = archive.fetched(&packages).await.unwrap_err();
+    let packages = archive.resolve(&deb_spec(&["deeper"], &[])).await.unwrap();
+    let error = archive.fetch(&packages).await.unwrap_err();
     assert!(matches!(error, ArtifactError::Unauthenticated { .. }), "{error:?}");
-    assert!(entries(&archive.bench.dir.path().join("cache/blobs")).is_empty());
+    assert!(entries(&archive.fixture.dir.path().join("cache/blobs")).is_empty());
 }

@@ -1,4 +1,4 @@
-//! What a bundle holds, and that the same input gives the same bytes.
+//! Tests the content and the reproducibility of bundles.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -9,29 +9,29 @@ use castrum_model::names::Digest;
 use super::super::{bundle, fetch};
 use super::*;
 
-fn library() -> Vec<Member> {
+fn library() -> Vec<TarEntry> {
     vec![
-        folder("./"),
-        folder("./lib/"),
-        folder("./lib/x86/"),
+        directory("./"),
+        directory("./lib/"),
+        directory("./lib/x86/"),
         file("./lib/x86/libz.so.1.2", "library"),
         link("./lib/x86/libz.so.1", "libz.so.1.2"),
-        folder("./usr/"),
-        folder("./usr/share/"),
-        folder("./usr/share/doc/"),
+        directory("./usr/"),
+        directory("./usr/share/"),
+        directory("./usr/share/doc/"),
         file("./usr/share/doc/copyright", "long"),
     ]
 }
 
-fn program() -> Vec<Member> {
+fn program() -> Vec<TarEntry> {
     vec![
-        folder("./usr"),
-        folder("./usr/lib/x86"),
+        directory("./usr"),
+        directory("./usr/lib/x86"),
         link("./usr/lib/x86/libz.so", "/lib/x86/libz.so.1"),
         link("./usr/lib/x86/masked.service", "/dev/null"),
         link("./usr/lib/x86/lost.so", "nothing.so"),
-        Member { mode: 0o755, ..file("./usr/sbin/multi", "program") },
-        hard("./usr/sbin/again", "./usr/sbin/multi"),
+        TarEntry { mode: 0o755, ..file("./usr/sbin/multi", "program") },
+        hard_link("./usr/sbin/again", "./usr/sbin/multi"),
         member(tar::EntryType::Directory, "./var/lib/app", 0o700),
         file("./etc/app.conf", "a = 1\n"),
     ]
@@ -39,12 +39,12 @@ fn program() -> Vec<Member> {
 
 #[tokio::test]
 async fn a_bundle_holds_the_files_of_all_packages_in_order() {
-    let bench = Bench::new();
-    let mut order = order(&["app"], &[]);
+    let fixture = TestCache::new();
+    let mut order = deb_spec(&["app"], &[]);
     if let Source::Deb(deb) = &mut order.source {
         deb.links.insert("usr/sbin/app".into(), "multi".into());
     }
-    let blob = bench.bundle_debs(&order, &[("app", program()), ("libz", library())]).await.unwrap();
+    let blob = fixture.bundle_debs(&order, &[("app", program()), ("libz", library())]).await.unwrap();
     let expected = "\
 0755 etc/
 0644 etc/app.conf: a = 1
@@ -62,15 +62,15 @@ usr/sbin/multi = usr/sbin/again
 0755 var/
 0755 var/lib/
 0700 var/lib/app/";
-    assert_eq!(bench.listing(&blob).join("\n"), expected);
-    assert!(bench.leftovers().is_empty());
+    assert_eq!(fixture.listing(&blob).join("\n"), expected);
+    assert!(fixture.leftovers().is_empty());
 }
 
 #[tokio::test]
-async fn the_same_files_give_the_same_bytes_and_are_packed_once() {
-    let (one, other) = (Bench::new(), Bench::new());
-    let order = order(&["app"], &[]);
-    let mut shuffled: Vec<_> = program().into_iter().map(|member| Member { mtime: 5, ..member }).collect();
+async fn bundles_are_reproducible_and_cached() {
+    let (one, other) = (TestCache::new(), TestCache::new());
+    let order = deb_spec(&["app"], &[]);
+    let mut shuffled: Vec<_> = program().into_iter().map(|member| TarEntry { mtime: 5, ..member }).collect();
     shuffled.swap(2, 8);
     let first = one.bundle_debs(&order, &[("app", program())]).await.unwrap();
     let second = other.bundle_debs(&order, &[("app", shuffled)]).await.unwrap();
@@ -78,8 +78,8 @@ async fn the_same_files_give_the_same_bytes_and_are_packed_once() {
     let text = std::fs::read(one.cache.blob_path(&first.digest)).unwrap();
     assert_eq!((Digest::of(&text), text.len() as u64), (first.digest.clone(), first.size));
 
-    // With the package gone, only the memory of the recipe can answer.
-    let package = one.fetched("app", &deb_of(&program()));
+    // The package is deleted, so only the bundle cache can satisfy the next call.
+    let package = one.add_package("app", &deb_of(&program()));
     std::fs::remove_file(one.cache.blob_path(&package.sha256)).unwrap();
     let again = bundle(&one.cache, &component("app"), &order, std::slice::from_ref(&package), &|_| ()).await;
     assert_eq!(again.unwrap(), first);
@@ -89,14 +89,14 @@ async fn the_same_files_give_the_same_bytes_and_are_packed_once() {
 }
 
 #[tokio::test]
-async fn keep_and_drop_make_a_bundle_small() {
-    let bench = Bench::new();
-    let mut order = order(&["app"], &[]);
+async fn keep_and_drop_filter_bundle_paths() {
+    let fixture = TestCache::new();
+    let mut order = deb_spec(&["app"], &[]);
     if let Source::Deb(deb) = &mut order.source {
         deb.keep = names(&["usr/sbin", "usr/lib/*/libz*"]);
         deb.drop = names(&["usr/sbin/again"]);
     }
-    let blob = bench.bundle_debs(&order, &[("app", program()), ("libz", library())]).await.unwrap();
+    let blob = fixture.bundle_debs(&order, &[("app", program()), ("libz", library())]).await.unwrap();
     let expected = "\
 0755 usr/
 0755 usr/lib/
@@ -106,46 +106,46 @@ usr/lib/x86/libz.so.1 -> libz.so.1.2
 0644 usr/lib/x86/libz.so.1.2: library
 0755 usr/sbin/
 0755 usr/sbin/multi: program";
-    assert_eq!(bench.listing(&blob).join("\n"), expected);
+    assert_eq!(fixture.listing(&blob).join("\n"), expected);
     if let Source::Deb(deb) = &mut order.source {
         deb.keep = names(&["opt"]);
     }
-    let empty = bench.bundle_debs(&order, &[("app", program())]).await;
+    let empty = fixture.bundle_debs(&order, &[("app", program())]).await;
     assert!(matches!(empty, Err(ArtifactError::Empty { component }) if component == "app"));
 }
 
 #[tokio::test]
-async fn declared_links_must_lead_somewhere() {
+async fn invalid_declared_symlinks_are_rejected() {
     for (path, target, why) in [
-        ("usr/sbin/app", "nothing", "leads to nothing"),
-        ("usr/sbin/multi", "again", "stands in the way"),
-        ("../x", "multi", "goes up"),
-        ("usr/sbin/app", "../../../etc/shadow", "leads out"),
-        ("usr/sbin/multi/x", "../again", "not a folder"),
+        ("usr/sbin/app", "nothing", "has no target"),
+        ("usr/sbin/multi", "again", "conflicts with a path"),
+        ("../x", "multi", "contains `..`"),
+        ("usr/sbin/app", "../../../etc/shadow", "points outside"),
+        ("usr/sbin/multi/x", "../again", "not a directory"),
     ] {
-        let bench = Bench::new();
-        let mut order = order(&["app"], &[]);
+        let fixture = TestCache::new();
+        let mut order = deb_spec(&["app"], &[]);
         if let Source::Deb(deb) = &mut order.source {
             deb.links.insert(path.into(), target.into());
         }
-        let error = bench.bundle_debs(&order, &[("app", program())]).await.unwrap_err().to_string();
+        let error = fixture.bundle_debs(&order, &[("app", program())]).await.unwrap_err().to_string();
         assert!(error.contains(why), "{path} -> {target}: {error}");
     }
 }
 
 async fn unpacked(archive: &[u8], strip: u32) -> Vec<String> {
-    let bench = Bench::new();
-    let path = bench.dir.path().join("tool-1.2.tar");
+    let fixture = TestCache::new();
+    let path = fixture.dir.path().join("tool-1.2.tar");
     std::fs::write(&path, archive).unwrap();
     let url = format!("file://{}", path.display());
     let source = Source::Tarball(TarballSource { url, sha256: Digest::of(archive), strip });
-    let order = Order { source, provided: names(&[]), content: String::new(), release: None };
+    let order = ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None };
     let orders = BTreeMap::from([(component("tool"), order)]);
     let apt = crate::Apt::default();
-    fetch(&apt, &bench.cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
+    fetch(&apt, &fixture.cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
     let blob =
-        bundle(&bench.cache, &component("tool"), &orders[&component("tool")], &[], &|_| ()).await.unwrap();
-    bench.listing(&blob)
+        bundle(&fixture.cache, &component("tool"), &orders[&component("tool")], &[], &|_| ()).await.unwrap();
+    fixture.listing(&blob)
 }
 
 fn compressed(program: &str, bytes: &[u8]) -> Vec<u8> {
@@ -156,8 +156,8 @@ fn compressed(program: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn archives_are_unpacked_whatever_compressed_them() {
-    let plain = tar_of(&[folder("top/"), file("top/bin/tool", "x"), link("top/lib", "bin")]);
+async fn plain_gzip_xz_and_zstd_tarballs_are_unpacked() {
+    let plain = tar_of(&[directory("top/"), file("top/bin/tool", "x"), link("top/lib", "bin")]);
     let expected = ["0755 bin/", "0644 bin/tool: x", "lib -> bin"];
     assert_eq!(unpacked(&plain, 1).await, expected);
     assert_eq!(unpacked(&compressed("gzip", &plain), 1).await, expected);
@@ -167,10 +167,10 @@ async fn archives_are_unpacked_whatever_compressed_them() {
 
 #[tokio::test]
 async fn a_file_of_the_stack_becomes_a_bundle() {
-    let bench = Bench::new();
+    let fixture = TestCache::new();
     let file = FileSource { path: "hello.sh".into(), target: "bin/hello".into(), executable: true };
     let content = "#!/bin/sh\n".to_owned();
-    let order = Order { source: Source::File(file), provided: names(&[]), content, release: None };
-    let blob = bundle(&bench.cache, &component("hello"), &order, &[], &|_| ()).await.unwrap();
-    assert_eq!(bench.listing(&blob), ["0755 bin/", "0755 bin/hello: #!/bin/sh\n"]);
+    let order = ArtifactSpec { source: Source::File(file), provided: names(&[]), content, release: None };
+    let blob = bundle(&fixture.cache, &component("hello"), &order, &[], &|_| ()).await.unwrap();
+    assert_eq!(fixture.listing(&blob), ["0755 bin/", "0755 bin/hello: #!/bin/sh\n"]);
 }

@@ -1,4 +1,4 @@
-//! Runs that end in the middle, by a dropped future and by SIGKILL.
+//! Tests bundling that is interrupted by a dropped future or by SIGKILL.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -13,9 +13,9 @@ use super::*;
 
 const CHILD: &str = "CASTRUM_TEST_KILLED_IN";
 
-/// An order for an archive of 48 MiB that no compressor makes small.
-fn large(folder: &Path) -> BTreeMap<ComponentName, Order> {
-    let path = folder.join("large.tar");
+/// Returns the spec of an incompressible 48 MiB tarball.
+fn large_tarball_spec(dir: &Path) -> BTreeMap<ComponentName, ArtifactSpec> {
+    let path = dir.join("large.tar");
     if !path.exists() {
         let mut state = 1_u64;
         let mut next = || {
@@ -23,46 +23,46 @@ fn large(folder: &Path) -> BTreeMap<ComponentName, Order> {
             state.to_be_bytes()[0]
         };
         let bytes = (0..48 << 20).map(|_| next()).collect();
-        fs::write(&path, tar_of(&[Member { bytes, ..file("usr/large", "") }])).unwrap();
+        fs::write(&path, tar_of(&[TarEntry { bytes, ..file("usr/large", "") }])).unwrap();
     }
     let sha256 = Digest::of(&fs::read(&path).unwrap());
     let source =
         Source::Tarball(TarballSource { url: format!("file://{}", path.display()), sha256, strip: 0 });
     BTreeMap::from([(
         component("large"),
-        Order { source, provided: names(&[]), content: String::new(), release: None },
+        ArtifactSpec { source, provided: names(&[]), content: String::new(), release: None },
     )])
 }
 
-async fn make(folder: &Path) {
-    let cache = Cache::open(folder.join("cache")).unwrap();
-    let orders = large(folder);
+async fn fetch_and_bundle(dir: &Path) {
+    let cache = Cache::open(dir.join("cache")).unwrap();
+    let orders = large_tarball_spec(dir);
     fetch(&Apt::default(), &cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
     bundle_all(&cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
 }
 
-/// Does its work only when [`sigkill_leaves_no_half_blob`] calls it.
+/// The child process of `sigkill_leaves_no_partial_blob`. Does nothing in a normal test run.
 #[tokio::test]
-async fn the_run_that_is_killed() {
-    if let Some(folder) = env::var_os(CHILD) {
-        make(Path::new(&folder)).await;
+async fn sigkill_test_child_process() {
+    if let Some(dir) = env::var_os(CHILD) {
+        fetch_and_bundle(Path::new(&dir)).await;
     }
 }
 
-fn assert_whole(folder: &Path) {
-    for blob in entries(&folder.join("cache/blobs")) {
+fn assert_blobs_match_digests(dir: &Path) {
+    for blob in entries(&dir.join("cache/blobs")) {
         let digest = Digest::of(&fs::read(&blob).unwrap());
         assert_eq!(blob.file_name().unwrap().to_str().unwrap(), digest.as_str());
     }
 }
 
 #[tokio::test]
-async fn sigkill_leaves_no_half_blob() {
+async fn sigkill_leaves_no_partial_blob() {
     let dir = TempDir::new().unwrap();
-    large(dir.path());
+    large_tarball_spec(dir.path());
     let mut killed = 0;
     for millis in [30, 120, 300, 700, 1500] {
-        let name = "tests::killed::the_run_that_is_killed";
+        let name = "tests::killed::sigkill_test_child_process";
         let mut child = Command::new(env::current_exe().unwrap())
             .args(["--exact", name])
             .env(CHILD, dir.path())
@@ -73,48 +73,48 @@ async fn sigkill_leaves_no_half_blob() {
         child.kill().unwrap();
         killed += u32::from(child.wait().unwrap().code().is_none());
         if dir.path().join("cache/blobs").exists() {
-            assert_whole(dir.path());
+            assert_blobs_match_digests(dir.path());
         }
     }
-    assert!(killed > 0, "every run was faster than its end");
-    make(dir.path()).await;
-    assert_whole(dir.path());
+    assert!(killed > 0, "every run finished before it was killed");
+    fetch_and_bundle(dir.path()).await;
+    assert_blobs_match_digests(dir.path());
     assert_eq!(entries(&dir.path().join("cache/blobs")).len(), 2);
     assert!(entries(&dir.path().join("cache/staging")).is_empty());
 }
 
 #[tokio::test]
-async fn a_dropped_bundle_stops_and_leaves_nothing() {
-    let bench = Bench::new();
-    let orders = large(bench.dir.path());
-    fetch(&Apt::default(), &bench.cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
+async fn dropping_the_bundle_future_cancels_and_cleans_up() {
+    let fixture = TestCache::new();
+    let orders = large_tarball_spec(fixture.dir.path());
+    fetch(&Apt::default(), &fixture.cache, &orders, &BTreeMap::new(), &|_| ()).await.unwrap();
     let (name, begun) = (component("large"), AtomicBool::new(false));
     let listener = |_| begun.store(true, Ordering::Relaxed);
     {
-        let mut work = Box::pin(bundle(&bench.cache, &name, &orders[&name], &[], &listener));
+        let mut work = Box::pin(bundle(&fixture.cache, &name, &orders[&name], &[], &listener));
         while !begun.load(Ordering::Relaxed) {
             let finished = tokio::time::timeout(Duration::from_millis(1), &mut work).await;
-            assert!(finished.is_err(), "it was done before it told anything");
+            assert!(finished.is_err(), "bundling finished before it reported progress");
         }
     }
     for _ in 0..500 {
-        if bench.leftovers().is_empty() {
+        if fixture.leftovers().is_empty() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(bench.leftovers().is_empty());
-    assert_eq!(entries(&bench.dir.path().join("cache/blobs")).len(), 1, "only the archive");
+    assert!(fixture.leftovers().is_empty());
+    assert_eq!(entries(&fixture.dir.path().join("cache/blobs")).len(), 1, "only the archive");
 }
 
 #[test]
-fn the_folder_of_a_living_run_is_not_swept() {
-    let bench = Bench::new();
-    let staging = bench.cache.staging().unwrap();
-    let orphan = bench.dir.path().join("cache/staging/orphan");
+fn cleanup_keeps_the_staging_directory_of_a_running_process() {
+    let fixture = TestCache::new();
+    let staging = fixture.cache.staging().unwrap();
+    let orphan = fixture.dir.path().join("cache/staging/orphan");
     fs::create_dir(&orphan).unwrap();
     fs::write(orphan.join("half"), "x").unwrap();
-    Cache::open(bench.dir.path().join("cache")).unwrap();
+    Cache::open(fixture.dir.path().join("cache")).unwrap();
     assert!(staging.path().exists());
     assert!(!orphan.exists());
 }

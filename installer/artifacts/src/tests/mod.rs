@@ -1,4 +1,5 @@
-//! Tests of the whole way, against package archives that are made on the spot and against the machine's own.
+//! Tests the resolve, fetch and bundle steps against generated package archives and the machine's real
+//! archive.
 
 mod archive;
 mod bundles;
@@ -19,11 +20,11 @@ use castrum_model::package::LockedPackage;
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
-use super::{ArtifactError, Cache, Order};
+use super::{ArtifactError, ArtifactSpec, Cache};
 
-/// One member of a made-up package, written as it is and however hostile.
+/// A tar entry of a test package. It is written without validation, so it can be malicious.
 #[derive(Clone)]
-struct Member {
+struct TarEntry {
     path: String,
     kind: EntryType,
     mode: u32,
@@ -32,32 +33,32 @@ struct Member {
     mtime: u64,
 }
 
-fn member(kind: EntryType, path: &str, mode: u32) -> Member {
+fn member(kind: EntryType, path: &str, mode: u32) -> TarEntry {
     let (path, target, bytes) = (path.to_owned(), String::new(), Vec::new());
-    Member { path, kind, mode, target, bytes, mtime: 1_700_000_000 }
+    TarEntry { path, kind, mode, target, bytes, mtime: 1_700_000_000 }
 }
 
-fn folder(path: &str) -> Member {
+fn directory(path: &str) -> TarEntry {
     member(EntryType::Directory, path, 0o755)
 }
 
-fn file(path: &str, bytes: &str) -> Member {
-    Member { bytes: bytes.as_bytes().to_vec(), ..member(EntryType::Regular, path, 0o644) }
+fn file(path: &str, bytes: &str) -> TarEntry {
+    TarEntry { bytes: bytes.as_bytes().to_vec(), ..member(EntryType::Regular, path, 0o644) }
 }
 
-fn link(path: &str, target: &str) -> Member {
-    Member { target: target.to_owned(), ..member(EntryType::Symlink, path, 0o777) }
+fn link(path: &str, target: &str) -> TarEntry {
+    TarEntry { target: target.to_owned(), ..member(EntryType::Symlink, path, 0o777) }
 }
 
-fn hard(path: &str, target: &str) -> Member {
-    Member { target: target.to_owned(), ..member(EntryType::Link, path, 0o644) }
+fn hard_link(path: &str, target: &str) -> TarEntry {
+    TarEntry { target: target.to_owned(), ..member(EntryType::Link, path, 0o644) }
 }
 
-fn tar_of(members: &[Member]) -> Vec<u8> {
+fn tar_of(members: &[TarEntry]) -> Vec<u8> {
     let mut builder = Builder::new(Vec::new());
     for member in members {
         let mut header = Header::new_gnu();
-        // The fields are written by hand, since the library refuses what a hostile archive would say.
+        // Writes the raw fields, because the `tar` crate rejects malicious paths.
         let raw = header.as_gnu_mut().unwrap();
         raw.name[..member.path.len()].copy_from_slice(member.path.as_bytes());
         raw.linkname[..member.target.len()].copy_from_slice(member.target.as_bytes());
@@ -73,8 +74,8 @@ fn tar_of(members: &[Member]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-/// A Debian package around `members` (deb(5)).
-fn deb_of(members: &[Member]) -> Vec<u8> {
+/// Builds a Debian package that contains `members` (deb(5)).
+fn deb_of(members: &[TarEntry]) -> Vec<u8> {
     let parts: [(&str, Vec<u8>); 3] = [
         ("debian-binary", b"2.0\n".to_vec()),
         ("control.tar", tar_of(&[file("./control", "Package: x\n")])),
@@ -92,21 +93,21 @@ fn deb_of(members: &[Member]) -> Vec<u8> {
     deb
 }
 
-/// A cache in a folder that goes with the test.
-struct Bench {
+/// A cache in a temporary directory.
+struct TestCache {
     dir: TempDir,
     cache: Cache,
 }
 
-impl Bench {
+impl TestCache {
     fn new() -> Self {
         let dir = TempDir::new().unwrap();
         let cache = Cache::open(dir.path().join("cache")).unwrap();
         Self { dir, cache }
     }
 
-    /// Puts bytes into the cache as a fetched package of this name.
-    fn fetched(&self, name: &str, bytes: &[u8]) -> LockedPackage {
+    /// Stores `bytes` in the cache as if they were a downloaded package called `name`.
+    fn add_package(&self, name: &str, bytes: &[u8]) -> LockedPackage {
         let sha256 = Digest::of(bytes);
         fs::write(self.cache.blob_path(&sha256), bytes).unwrap();
         LockedPackage {
@@ -118,13 +119,17 @@ impl Bench {
         }
     }
 
-    async fn bundle_debs(&self, order: &Order, debs: &[(&str, Vec<Member>)]) -> Result<Blob, ArtifactError> {
+    async fn bundle_debs(
+        &self,
+        spec: &ArtifactSpec,
+        debs: &[(&str, Vec<TarEntry>)],
+    ) -> Result<Blob, ArtifactError> {
         let packages: Vec<_> =
-            debs.iter().map(|(name, members)| self.fetched(name, &deb_of(members))).collect();
-        super::bundle(&self.cache, &component("app"), order, &packages, &|_| ()).await
+            debs.iter().map(|(name, members)| self.add_package(name, &deb_of(members))).collect();
+        super::bundle(&self.cache, &component("app"), spec, &packages, &|_| ()).await
     }
 
-    /// What lies in the staging folder.
+    /// The entries of the staging directory.
     fn leftovers(&self) -> Vec<PathBuf> {
         entries(&self.dir.path().join("cache/staging"))
     }
@@ -138,7 +143,7 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
-/// Every member of a bundle in a line, for people to compare.
+/// Lists a bundle's entries, one line each, for use in assertions.
 fn listing(path: &Path) -> Vec<String> {
     let mut archive = tar::Archive::new(zstd::Decoder::new(File::open(path).unwrap()).unwrap());
     let mut lines = Vec::new();
@@ -169,7 +174,7 @@ fn names(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|&name| name.to_owned()).collect()
 }
 
-fn order(packages: &[&str], provided: &[&str]) -> Order {
+fn deb_spec(packages: &[&str], provided: &[&str]) -> ArtifactSpec {
     let source = DebSource {
         packages: names(packages),
         without: BTreeSet::new(),
@@ -179,5 +184,10 @@ fn order(packages: &[&str], provided: &[&str]) -> Order {
         keep: BTreeSet::new(),
         drop: BTreeSet::new(),
     };
-    Order { source: Source::Deb(source), provided: names(provided), content: String::new(), release: None }
+    ArtifactSpec {
+        source: Source::Deb(source),
+        provided: names(provided),
+        content: String::new(),
+        release: None,
+    }
 }

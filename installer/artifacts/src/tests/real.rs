@@ -1,19 +1,19 @@
-//! The machine's own package archive. Without apt lists or a network there is nothing to test against.
+//! Tests against the machine's real package archive. They are skipped without apt lists or a network.
 
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Instant;
 
-use castrum_config::blueprint::StackChoice;
+use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::{Stack, StackFiles};
 
-use super::super::{Apt, Lists, bundle, bundle_all, fetch, orders, resolve};
+use super::super::{Apt, ListFreshness, artifact_specs, bundle, bundle_all, fetch, resolve};
 use super::*;
 
-type Orders = BTreeMap<ComponentName, Order>;
+type Specs = BTreeMap<ComponentName, ArtifactSpec>;
 type Locked = BTreeMap<ComponentName, Vec<LockedPackage>>;
 
-/// What a small Debian server with systemd has.
+/// Packages that a minimal Debian server with systemd provides.
 const BASE: [&str; 18] = [
     "adduser",
     "debconf",
@@ -35,28 +35,28 @@ const BASE: [&str; 18] = [
     "zlib1g",
 ];
 
-async fn made(
-    bench: &Bench,
-    orders: &Orders,
+async fn build_all(
+    fixture: &TestCache,
+    orders: &Specs,
 ) -> Result<(Locked, BTreeMap<ComponentName, Blob>), ArtifactError> {
     let apt = Apt::default();
-    let locked = resolve(&apt, &bench.cache, orders, Lists::Held).await?;
-    fetch(&apt, &bench.cache, orders, &locked, &|_| ()).await?;
-    let blobs = bundle_all(&bench.cache, orders, &locked, &|_| ()).await?;
+    let locked = resolve(&apt, &fixture.cache, orders, ListFreshness::Cached).await?;
+    fetch(&apt, &fixture.cache, orders, &locked, &|_| ()).await?;
+    let blobs = bundle_all(&fixture.cache, orders, &locked, &|_| ()).await?;
     Ok((locked, blobs))
 }
 
 #[tokio::test]
 async fn real_packages_become_bundles() {
-    let bench = Bench::new();
-    let orders: Orders = [
-        (component("busybox"), order(&["busybox-static"], &[])),
-        (component("etcd"), order(&["etcd-server"], &["libc6", "adduser", "init-system-helpers"])),
+    let fixture = TestCache::new();
+    let orders: Specs = [
+        (component("busybox"), deb_spec(&["busybox-static"], &[])),
+        (component("etcd"), deb_spec(&["etcd-server"], &["libc6", "adduser", "init-system-helpers"])),
     ]
     .into();
-    let (locked, blobs) = match made(&bench, &orders).await {
-        Err(ArtifactError::NoLists | ArtifactError::Offline { .. } | ArtifactError::Program { .. }) => {
-            eprintln!("not tested: this machine has no package archive at hand");
+    let (locked, blobs) = match build_all(&fixture, &orders).await {
+        Err(ArtifactError::NoPackageLists | ArtifactError::Offline { .. } | ArtifactError::Spawn { .. }) => {
+            eprintln!("skipped: this machine has no usable package archive");
             return;
         }
         result => result.unwrap(),
@@ -65,30 +65,31 @@ async fn real_packages_become_bundles() {
         |name: &str| locked[&component(name)].iter().map(|package| package.name.clone()).collect::<Vec<_>>();
     assert_eq!(names("busybox"), ["busybox-static"]);
     assert_eq!(names("etcd"), ["etcd-server"]);
-    for (name, argument, says) in [("busybox", "--help", "BusyBox v"), ("etcd", "--version", "etcd Version")]
+    for (name, argument, expected) in
+        [("busybox", "--help", "BusyBox v"), ("etcd", "--version", "etcd Version")]
     {
-        let lines = bench.listing(&blobs[&component(name)]);
+        let lines = fixture.listing(&blobs[&component(name)]);
         assert!(lines.contains(&"0755 usr/bin/".to_owned()), "{name}");
         assert!(!lines.iter().any(|line| line.starts_with("0755 usr/share/doc")), "{name}");
-        let folder = bench.dir.path().join(name);
-        let bundle = File::open(bench.cache.blob_path(&blobs[&component(name)].digest)).unwrap();
-        tar::Archive::new(zstd::Decoder::new(bundle).unwrap()).unpack(&folder).unwrap();
-        let output = Command::new(folder.join("usr/bin").join(name)).arg(argument).output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stdout).contains(says), "{name}: {output:?}");
+        let dir = fixture.dir.path().join(name);
+        let bundle = File::open(fixture.cache.blob_path(&blobs[&component(name)].digest)).unwrap();
+        tar::Archive::new(zstd::Decoder::new(bundle).unwrap()).unpack(&dir).unwrap();
+        let output = Command::new(dir.join("usr/bin").join(name)).arg(argument).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{name}: {output:?}");
     }
-    let (again, same) = made(&bench, &orders).await.unwrap();
+    let (again, same) = build_all(&fixture, &orders).await.unwrap();
     assert_eq!((again, same), (locked, blobs));
-    let other = Bench::new();
-    assert_eq!(made(&other, &orders).await.unwrap().1, made(&bench, &orders).await.unwrap().1);
+    let other = TestCache::new();
+    assert_eq!(build_all(&other, &orders).await.unwrap().1, build_all(&fixture, &orders).await.unwrap().1);
 }
 
-/// The stack that is shipped, as orders.
-fn shipped() -> Orders {
+/// The artifact specs of the built-in `swarm` stack.
+fn swarm_stack_specs() -> Specs {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../blueprints/stacks/swarm");
     let mut files = StackFiles::new();
     let mut folders = vec![root.clone()];
-    while let Some(folder) = folders.pop() {
-        for path in entries(&folder) {
+    while let Some(dir) = folders.pop() {
+        for path in entries(&dir) {
             if path.is_dir() {
                 folders.push(path);
             } else {
@@ -97,14 +98,14 @@ fn shipped() -> Orders {
             }
         }
     }
-    orders(&Stack::read(&files).unwrap(), &files, &StackChoice::default()).unwrap()
+    artifact_specs(&Stack::read(&files).unwrap(), &files, &StackConfig::default()).unwrap()
 }
 
-/// Prints what it costs: `cargo test -p castrum artifacts -- --ignored --nocapture`.
+/// Prints timings and sizes. Run with `cargo test -p castrum artifacts -- --ignored --nocapture`.
 #[tokio::test]
-#[ignore = "measures, and downloads 250 MB"]
-async fn measured() {
-    let wanted: [(&str, &[&str]); 6] = [
+#[ignore = "benchmark; downloads 250 MB"]
+async fn benchmark_resolve_fetch_and_bundle() {
+    let components: [(&str, &[&str]); 6] = [
         ("etcd", &["etcd-server", "etcd-client"]),
         ("containerd", &["containerd", "runc"]),
         ("docker", &["docker.io", "iptables"]),
@@ -112,35 +113,36 @@ async fn measured() {
         ("node-exporter", &["prometheus-node-exporter"]),
         ("caddy", &["caddy"]),
     ];
-    let whole = wanted.iter().map(|(name, packages)| (component(name), order(packages, &BASE))).collect();
-    for (what, orders) in [("whole packages", whole), ("the shipped stack", shipped())] {
-        eprintln!("{what}:");
+    let whole =
+        components.iter().map(|(name, packages)| (component(name), deb_spec(packages, &BASE))).collect();
+    for (label, orders) in [("whole packages", whole), ("the shipped stack", swarm_stack_specs())] {
+        eprintln!("{label}:");
         measure(&orders).await;
     }
 }
 
-async fn measure(orders: &Orders) {
-    let (bench, apt, clock) = (Bench::new(), Apt::default(), Instant::now());
-    let locked = resolve(&apt, &bench.cache, orders, Lists::Held).await.unwrap();
+async fn measure(orders: &Specs) {
+    let (fixture, apt, clock) = (TestCache::new(), Apt::default(), Instant::now());
+    let locked = resolve(&apt, &fixture.cache, orders, ListFreshness::Cached).await.unwrap();
     eprintln!("  resolve: {:.2?}", clock.elapsed());
     let clock = Instant::now();
-    fetch(&apt, &bench.cache, orders, &locked, &|_| ()).await.unwrap();
+    fetch(&apt, &fixture.cache, orders, &locked, &|_| ()).await.unwrap();
     eprintln!("  fetch, cold: {:.2?}", clock.elapsed());
     for (name, order) in orders {
         let packages = &locked[name];
         let clock = Instant::now();
-        let blob = bundle(&bench.cache, name, order, packages, &|_| ()).await.unwrap();
+        let blob = bundle(&fixture.cache, name, order, packages, &|_| ()).await.unwrap();
         let elapsed = clock.elapsed();
         let size: u64 = packages.iter().map(|package| package.size).sum();
         let (count, size, bundled) = (packages.len(), size >> 10, blob.size >> 10);
         eprintln!("  {name}: {count} packages of {size} KiB, bundle of {bundled} KiB, {elapsed:.2?}");
     }
     let clock = Instant::now();
-    made(&bench, orders).await.unwrap();
+    build_all(&fixture, orders).await.unwrap();
     eprintln!("  again, warm: {:.2?}", clock.elapsed());
     let clock = Instant::now();
-    fetch(&apt, &bench.cache, orders, &locked, &|_| ()).await.unwrap();
-    bundle_all(&bench.cache, orders, &locked, &|_| ()).await.unwrap();
+    fetch(&apt, &fixture.cache, orders, &locked, &|_| ()).await.unwrap();
+    bundle_all(&fixture.cache, orders, &locked, &|_| ()).await.unwrap();
     eprintln!("  again, warm, from the lock file: {:.2?}", clock.elapsed());
     let status = fs::read_to_string("/proc/self/status").unwrap();
     eprintln!("  {}", status.lines().find(|line| line.starts_with("VmHWM")).unwrap());

@@ -1,20 +1,20 @@
-//! Taking packages from another release of the same archive, with apt as it is.
+//! Tests taking packages from another Debian release in the same archive, with the real apt.
 
 use std::fmt::Write as _;
 
-use super::super::{Apt, Lists, fetch, resolve};
+use super::super::{Apt, ListFreshness, fetch, resolve};
 use super::*;
 
-/// An archive with suites, and an apt that knows only the nodes' own.
+/// An archive with several suites, and an `Apt` configured only for the nodes' release.
 struct Suites {
-    bench: Bench,
+    fixture: TestCache,
     apt: Apt,
 }
 
 impl Suites {
     fn new() -> Self {
-        let bench = Bench::new();
-        let at = |name: &str| bench.dir.path().join(name).display().to_string();
+        let fixture = TestCache::new();
+        let at = |name: &str| fixture.dir.path().join(name).display().to_string();
         fs::write(at("sources.list"), format!("deb [trusted=yes] file:{} bookworm main\n", at("archive")))
             .unwrap();
         fs::create_dir_all(at("lists/partial")).unwrap();
@@ -27,14 +27,14 @@ impl Suites {
             ("APT::Sandbox::User", "root".to_owned()),
         ];
         let apt = options.iter().fold(Apt::default(), |apt, (item, value)| apt.with_option(item, value));
-        Self { bench, apt }
+        Self { fixture, apt }
     }
 
     fn publish(&self, suite: &str, packages: &[(&str, &str)]) {
-        let archive = self.bench.dir.path().join("archive");
+        let archive = self.fixture.dir.path().join("archive");
         let arch = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-        let (folder, mut list) = (archive.join("dists").join(suite), String::new());
-        fs::create_dir_all(folder.join(format!("main/binary-{arch}"))).unwrap();
+        let (dir, mut list) = (archive.join("dists").join(suite), String::new());
+        fs::create_dir_all(dir.join(format!("main/binary-{arch}"))).unwrap();
         for (name, version) in packages {
             let bytes = deb_of(&[file(&format!("usr/bin/{name}"), version)]);
             let path = format!("{name}_{version}_all.deb");
@@ -50,63 +50,68 @@ impl Suites {
             "Suite: {suite}\nCodename: {suite}\nComponents: main\nArchitectures: {arch}\n\
              Date: Thu, 01 Jan 2026 00:00:00 UTC\nSHA256:\n {digest} {size} {index}\n"
         );
-        fs::write(folder.join(index), list).unwrap();
-        fs::write(folder.join("Release"), release).unwrap();
+        fs::write(dir.join(index), list).unwrap();
+        fs::write(dir.join("Release"), release).unwrap();
     }
 
-    async fn pinned(&self, order: &Order, lists: Lists) -> Result<Vec<String>, ArtifactError> {
+    async fn pinned(&self, order: &ArtifactSpec, lists: ListFreshness) -> Result<Vec<String>, ArtifactError> {
         let orders = BTreeMap::from([(component("app"), order.clone())]);
-        let pinned = resolve(&self.apt, &self.bench.cache, &orders, lists).await?;
-        let apt = self.apt.of_release(&self.bench.cache, order.release.as_deref(), Lists::Held).await?;
-        fetch(&apt, &self.bench.cache, &orders, &pinned, &|_| ()).await?;
+        let pinned = resolve(&self.apt, &self.fixture.cache, &orders, lists).await?;
+        let apt = self
+            .apt
+            .for_release(&self.fixture.cache, order.release.as_deref(), ListFreshness::Cached)
+            .await?;
+        fetch(&apt, &self.fixture.cache, &orders, &pinned, &|_| ()).await?;
         let packages = &pinned[&component("app")];
-        let here = packages.iter().all(|package| self.bench.cache.blob(&package.sha256).is_some());
+        let here = packages.iter().all(|package| self.fixture.cache.blob(&package.sha256).is_some());
         assert!(here, "{packages:?}");
         Ok(packages.iter().map(|package| format!("{} {}", package.name, package.version)).collect())
     }
 }
 
-fn of_release(release: Option<&str>) -> Order {
-    let Order { source: Source::Deb(deb), .. } = order(&["app", "tool"], &[]) else { unreachable!() };
+fn spec_for_release(release: Option<&str>) -> ArtifactSpec {
+    let ArtifactSpec { source: Source::Deb(deb), .. } = deb_spec(&["app", "tool"], &[]) else {
+        unreachable!()
+    };
     let (native, also) = (names(&["tool"]), BTreeMap::from([("trixie".to_owned(), names(&["more"]))]));
     let source = Source::Deb(DebSource { native, also, ..deb });
-    Order { source, provided: names(&[]), content: String::new(), release: release.map(str::to_owned) }
+    ArtifactSpec { source, provided: names(&[]), content: String::new(), release: release.map(str::to_owned) }
 }
 
 #[tokio::test]
-async fn packages_come_from_the_release_that_is_named_but_for_native_ones() {
+async fn non_native_packages_come_from_the_selected_release() {
     let suites = Suites::new();
     suites.publish("bookworm", &[("app", "1"), ("tool", "1")]);
     suites.publish("trixie", &[("app", "2"), ("tool", "2"), ("more", "2")]);
-    suites.apt.update(&suites.bench.cache).await.unwrap();
+    suites.apt.update(&suites.fixture.cache).await.unwrap();
     let pinned = |release, lists| {
-        let (order, suites) = (of_release(release), &suites);
+        let (order, suites) = (spec_for_release(release), &suites);
         async move { suites.pinned(&order, lists).await }
     };
-    assert_eq!(pinned(None, Lists::Held).await.unwrap(), ["app 1", "tool 1"]);
-    assert_eq!(pinned(Some("bookworm"), Lists::Held).await.unwrap(), ["app 1", "tool 1"]);
-    assert_eq!(pinned(Some("trixie"), Lists::Held).await.unwrap(), ["app 2", "more 2", "tool 1"]);
+    assert_eq!(pinned(None, ListFreshness::Cached).await.unwrap(), ["app 1", "tool 1"]);
+    assert_eq!(pinned(Some("bookworm"), ListFreshness::Cached).await.unwrap(), ["app 1", "tool 1"]);
+    assert_eq!(pinned(Some("trixie"), ListFreshness::Cached).await.unwrap(), ["app 2", "more 2", "tool 1"]);
     suites.publish("trixie", &[("app", "3"), ("tool", "3"), ("more", "3")]);
-    assert_eq!(pinned(Some("trixie"), Lists::Held).await.unwrap(), ["app 2", "more 2", "tool 1"]);
-    assert_eq!(pinned(Some("trixie"), Lists::Fresh).await.unwrap(), ["app 3", "more 3", "tool 1"]);
-    let error = pinned(Some("nosuch"), Lists::Held).await.unwrap_err();
+    assert_eq!(pinned(Some("trixie"), ListFreshness::Cached).await.unwrap(), ["app 2", "more 2", "tool 1"]);
+    assert_eq!(pinned(Some("trixie"), ListFreshness::Fresh).await.unwrap(), ["app 3", "more 3", "tool 1"]);
+    let error = pinned(Some("nosuch"), ListFreshness::Cached).await.unwrap_err();
     assert!(matches!(&error, ArtifactError::NoRelease { release } if release == "nosuch"), "{error:?}");
-    assert!(error.remedy().unwrap().contains("`stack.release`"));
+    assert!(error.hint().unwrap().contains("`stack.release`"));
 }
 
 #[tokio::test]
-async fn what_needs_a_newer_c_library_than_nodes_have_is_refused() {
-    let bench = Bench::new();
+async fn binaries_that_need_a_newer_glibc_are_rejected() {
+    let fixture = TestCache::new();
     let bundle = |needs: &str| {
-        let bytes = super::super::elf::tests::program(needs);
-        let program = Member { bytes, ..file("usr/bin/app", "") };
-        let (order, bench) = (order(&["app"], &[]), &bench);
-        async move { bench.bundle_debs(&order, &[("app", vec![program])]).await }
+        let bytes = super::super::elf::tests::minimal_elf(needs);
+        let program = TarEntry { bytes, ..file("usr/bin/app", "") };
+        let (order, fixture) = (deb_spec(&["app"], &[]), &fixture);
+        async move { fixture.bundle_debs(&order, &[("app", vec![program])]).await }
     };
     assert!(bundle("GLIBC_2.36").await.is_ok());
     let error = bundle("GLIBC_2.38").await.unwrap_err();
-    let said = "`usr/bin/app` of `app` needs version 2.38 of the C library, and nodes have 2.36";
-    assert_eq!(error.to_string(), said);
-    assert!(error.remedy().unwrap().contains("name `app` under `native`"));
-    assert!(bench.leftovers().is_empty());
+    let expected = "`usr/bin/app` in package `app` needs glibc 2.38, but nodes have 2.36";
+    assert_eq!(error.to_string(), expected);
+    assert!(error.hint().unwrap().contains("list `app` under `native`"));
+    assert!(fixture.leftovers().is_empty());
 }

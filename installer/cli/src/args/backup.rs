@@ -1,4 +1,4 @@
-//! `backup` as it is written.
+//! Arguments of `backup` and `restore`.
 
 use std::path::{Path, PathBuf};
 
@@ -6,93 +6,93 @@ use clap::{Args, Subcommand};
 
 use super::BlueprintOption;
 
-/// `backup`.
+/// Arguments of `castrum backup`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Backup {
-    /// What else to do than to take one.
+    /// The subcommand. Without one, a backup is created.
     #[command(subcommand)]
     pub command: Option<BackupCommand>,
-    /// How one is taken.
+    /// Options for creating a backup.
     #[command(flatten)]
-    pub take: BackupTake,
+    pub create: BackupCreate,
 }
 
-/// `backup` without a further word.
+/// Arguments of `castrum backup` without a subcommand.
 #[derive(Debug, Args)]
-pub struct BackupTake {
-    /// Which blueprint.
+pub struct BackupCreate {
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// The folder to put it into; where the state lies, if left out
+    /// Directory to store the backup in (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
-    /// Remove the oldest there once the new one is whole, so that so many are left of each component
+    /// After a successful backup, keep only the newest N backups of each component
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
-    /// Do not bring it to life beside the cluster to see that it can be restored
+    /// Skip the test restore that verifies the backup
     #[arg(long)]
     pub no_verify: bool,
 }
 
-/// `backup` with a further word.
+/// Subcommands of `castrum backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// List backups
     List(BackupList),
-    /// Open backups to their end, and bring them to life beside the cluster
+    /// Decrypt backups and test-restore them without affecting the cluster
     Verify(BackupVerify),
 }
 
-/// `backup list`.
+/// Arguments of `castrum backup list`.
 #[derive(Debug, Args)]
 pub struct BackupList {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// The folder to look into; where the state lies, if left out
+    /// Directory that contains the backups (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
 }
 
-/// `backup verify`.
+/// Arguments of `castrum backup verify`.
 #[derive(Debug, Args)]
 pub struct BackupVerify {
-    /// Which; the newest of each component if left out
+    /// Backups to verify (default: the newest of each component)
     pub names: Vec<String>,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// The folder to look into; where the state lies, if left out
+    /// Directory that contains the backups (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
 }
 
-/// `restore`.
+/// Arguments of `castrum restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The backups' names, or the paths of their files: one of each component
+    /// Names or file paths of the backups, one per component
     #[arg(required = true, value_name = "BACKUP")]
     pub backups: Vec<PathBuf>,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// The folder to look for the name in; where the state lies, if left out
+    /// Directory that contains the backups (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
-    /// Take a backup of this other cluster, too
+    /// Also accept backups taken from the cluster with this ID
     #[arg(long, value_name = "ID")]
     pub from_cluster: Option<String>,
-    /// Do not ask for the cluster's name
+    /// Skip the prompt for the cluster's name
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
 impl Backup {
-    /// The blueprint.
+    /// Returns the path of the blueprint file.
     pub fn file(&self) -> &Path {
         match &self.command {
-            None => &self.take.blueprint.file,
+            None => &self.create.blueprint.file,
             Some(BackupCommand::List(args)) => &args.blueprint.file,
             Some(BackupCommand::Verify(args)) => &args.blueprint.file,
         }

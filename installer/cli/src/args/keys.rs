@@ -6,54 +6,54 @@ use clap::{Args, Subcommand};
 
 use super::BlueprintOption;
 
-/// `keys`.
+/// Arguments of `castrum keys`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Keys {
-    /// What else to do than to list them.
+    /// The subcommand. Without one, the keys are listed.
     #[command(subcommand)]
     pub command: Option<KeysCommand>,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }
 
-/// `keys` with a further word.
+/// Subcommands of `castrum keys`.
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
-    /// Put new keys in the place of all that there are, while everything runs
+    /// Replace all keys with new ones while the cluster keeps running
     Rotate(KeysRotate),
-    /// Seal the keyring and later backups with another passphrase or key
+    /// Re-encrypt the keyring with a new passphrase or key, which future backups also use
     ///
-    /// The new passphrase is taken from `CASTRUM_KEYRING_NEW_PASSPHRASE`, or from the file that
-    /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE` names; without either, a new key is drawn.
+    /// The new passphrase is read from `CASTRUM_KEYRING_NEW_PASSPHRASE`, or from the file named by
+    /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE`. If neither is set, a new key is generated.
     Reseal(KeysReseal),
 }
 
-/// `keys rotate`.
+/// Arguments of `castrum keys rotate`.
 #[derive(Debug, Args)]
 pub struct KeysRotate {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
-/// `keys reseal`.
+/// Arguments of `castrum keys reseal`.
 #[derive(Debug, Args)]
 pub struct KeysReseal {
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(short, long, visible_alias = "auto-approve")]
     pub yes: bool,
 }
 
 impl Keys {
-    /// The blueprint, whatever is done.
+    /// Returns the path of the blueprint file.
     pub fn file(&self) -> &std::path::Path {
         match &self.command {
             None => &self.blueprint.file,
@@ -63,7 +63,7 @@ impl Keys {
     }
 }
 
-/// `admin-cert`.
+/// Arguments of `castrum admin-cert`.
 #[derive(Debug, Args)]
 pub struct AdminCert {
     /// Directory for admin.crt, admin.key and ca.crt; existing files are replaced
@@ -75,7 +75,7 @@ pub struct AdminCert {
     /// Lifetime, such as 30m or 8h; at most 24h, because a certificate cannot be revoked
     #[arg(long, value_name = "DURATION", default_value = "8h", value_parser = parse_ttl)]
     pub ttl: u32,
-    /// Which blueprint.
+    /// The blueprint file.
     #[command(flatten)]
     pub blueprint: BlueprintOption,
 }

@@ -16,28 +16,28 @@ use crate::view::backup::{backups_json, backups_text};
 /// `castrum backup`.
 pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
     match &args.command {
-        None => unless_stopped(Box::pin(take(&args.take, global))).await,
+        None => run_interruptible(Box::pin(create(&args.create, global))).await,
         Some(args::BackupCommand::List(args)) => {
             show(&ops::list_backups(&Context::load(&args.blueprint.file)?, args.from.as_deref())?, global);
             Ok(exit::SUCCESS)
         }
-        Some(args::BackupCommand::Verify(args)) => unless_stopped(Box::pin(verify(args, global))).await,
+        Some(args::BackupCommand::Verify(args)) => run_interruptible(Box::pin(verify(args, global))).await,
     }
 }
 
 /// Abandons `work` at the first Ctrl-C, which leaves no partial backup.
-async fn unless_stopped(work: impl Future<Output = Result<(), Error>>) -> Result<u8, Error> {
-    let cancel = interruptible("\nstopping: nothing is kept of a backup that is not whole\n");
+async fn run_interruptible(work: impl Future<Output = Result<(), Error>>) -> Result<u8, Error> {
+    let cancel = interruptible("\nstopping: incomplete backups are discarded\n");
     tokio::select! {
         result = work => result.map(|()| exit::SUCCESS),
         () = cancel.wait() => Ok(ErrorClass::Interrupted.code()),
     }
 }
 
-async fn take(args: &args::BackupTake, global: &Global) -> Result<(), Error> {
+async fn create(args: &args::BackupCreate, global: &Global) -> Result<(), Error> {
     let options = BackupOptions { directory: args.to.as_deref(), keep: args.keep, verify: !args.no_verify };
-    let taken = ops::take_backups(&load(&args.blueprint.file)?, &Terminal::new(global), options).await?;
-    show(&taken, global);
+    let backups = ops::take_backups(&load(&args.blueprint.file)?, &Terminal::new(global), options).await?;
+    show(&backups, global);
     Ok(())
 }
 
@@ -46,7 +46,7 @@ async fn verify(args: &args::BackupVerify, global: &Global) -> Result<(), Error>
     let verified =
         ops::verify_backups(&context, &Terminal::new(global), args.from.as_deref(), &args.names).await?;
     match global.output {
-        Format::Table => note("what they hold is what was taken\n"),
+        Format::Table => note("backups verified\n"),
         _ => show(&verified, global),
     }
     Ok(())

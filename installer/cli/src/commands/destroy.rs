@@ -12,7 +12,7 @@ use crate::view::run_summary::destroyed_text;
 pub async fn run(args: &args::Destroy, global: &Global) -> Result<u8, Error> {
     let context = Context::load(&args.blueprint.file)?;
     let Some(run) = ops::destroy(&context, &Terminal::approving(global, args.yes)).await? else {
-        note("there is nothing to destroy: no cluster was ever made from this blueprint\n");
+        note("nothing to destroy: no cluster was created from this blueprint\n");
         return Ok(exit::SUCCESS);
     };
     if global.output == Format::Table {

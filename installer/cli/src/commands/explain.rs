@@ -1,4 +1,4 @@
-//! `castrum explain`: what a field of the blueprint is for.
+//! `castrum explain`: describes blueprint fields.
 
 use castrum_config::document::explain::{Explanation, UnknownField};
 use castrum_config::document::{explain as document, schema};
@@ -11,12 +11,14 @@ use crate::output::{print, print_json};
 
 /// `castrum explain`.
 pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
-    if let Some(about) = &args.about {
-        let usage = Error::new(ErrorClass::Usage, format!("`{about}` is one field too many"));
-        return Err(usage.hint("`castrum explain wait NODE` shows what waits on a node"));
+    if let Some(subject) = &args.subject {
+        let usage = Error::new(ErrorClass::Usage, format!("unexpected argument `{subject}`"));
+        return Err(
+            usage.hint("give one field, or run `castrum explain wait NODE` to see what blocks a node")
+        );
     }
     let explanation = explain(args.path.as_deref()).map_err(|error| {
-        let usage = Error::of(ErrorClass::Usage, &error);
+        let usage = Error::from_error(ErrorClass::Usage, &error);
         if error.hint.is_empty() { usage } else { usage.hint(error.hint.clone()) }
     })?;
     match global.output {
@@ -26,12 +28,12 @@ pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-/// Explains the field at `path`, or all of the blueprint.
+/// Explains the field at `path`, or the whole blueprint.
 fn explain(path: Option<&str>) -> Result<Explanation, UnknownField> {
     document::explain(path.unwrap_or_default())
 }
 
-/// An explanation for programs; for all of the blueprint with its schema.
+/// Converts an explanation to JSON. The explanation of the whole blueprint includes the schema.
 fn to_json(explanation: &Explanation) -> Value {
     let mut json = json!({ "format_version": 1, "field": explanation });
     if explanation.path.is_empty() {
@@ -45,9 +47,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_is_explained_to_people_and_programs() {
+    fn explains_field_as_text_and_json() {
         let count = explain(Some("groups.masters.count")).expect("a field");
-        assert!(count.render().contains("How many nodes there are."));
+        assert!(count.render().contains("The number of nodes."));
         assert_eq!(to_json(&count)["field"]["path"], "groups.NAME.count");
         assert!(to_json(&explain(None).expect("all"))["schema"]["properties"]["groups"].is_object());
     }

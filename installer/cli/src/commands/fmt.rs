@@ -1,4 +1,4 @@
-//! `castrum fmt`: a blueprint in its canonical layout.
+//! `castrum fmt`: rewrites a blueprint in the canonical layout.
 
 use castrum_config::document::fmt::format;
 use castrum_config::document::{Findings, read};
@@ -25,20 +25,20 @@ pub fn run(args: &args::Fmt) -> Result<u8, Error> {
         return Ok(exit::DIFFERENCES);
     }
     ops::write_blueprint(path, &formatted.text)?;
-    note(&format!("{} is in its usual form now\n", path.display()));
+    note(&format!("formatted {}\n", path.display()));
     Ok(exit::SUCCESS)
 }
 
 /// A blueprint in its canonical layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Formatted {
-    /// The text.
+    /// The formatted text.
     text: String,
-    /// Whether it differs from what was given.
+    /// Whether the formatted text differs from the input.
     pub(super) changed: bool,
 }
 
-/// Formats the blueprint that the file named `file` holds.
+/// Formats a blueprint. `file` is the name to use in error messages.
 pub(super) fn canonical(file: &str, bytes: &[u8]) -> Result<Formatted, Findings> {
     let text = format(&read(file, bytes))?;
     let changed = text.as_bytes() != bytes;
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_told_from_none() {
+    fn reports_whether_formatting_changed_the_text() {
         let first = canonical("a.yaml", b"name: a # why\napiVersion: castrum/v1\n").expect("a layout");
         assert_eq!(first.text, "apiVersion: castrum/v1\nname: a  # why\n");
         assert!(first.changed);
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_yaml_is_refused_with_its_place() {
+    fn invalid_yaml_is_rejected_with_its_position() {
         let findings = canonical("a.yaml", b"name: [\n").expect_err("not YAML");
         assert!(findings.render().starts_with("a.yaml:"), "{}", findings.render());
     }

@@ -1,4 +1,4 @@
-//! `castrum init`: a commented blueprint to begin with. It is valid as it is written.
+//! `castrum init`: writes a valid, commented starter blueprint.
 
 use std::path::Path;
 
@@ -10,40 +10,41 @@ use crate::{args, exit};
 
 /// `castrum init`.
 pub fn run(args: &args::Init) -> Result<u8, Error> {
-    let name: ClusterName = args.name.parse().map_err(|error| Error::of(ErrorClass::Usage, &error))?;
-    let text = template(&name, &args.provider).map_err(|error| Error::of(ErrorClass::Usage, &error))?;
+    let name: ClusterName =
+        args.name.parse().map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
+    let text =
+        template(&name, &args.provider).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
     if args.file == Path::new("-") {
         print(&text);
         return Ok(exit::SUCCESS);
     }
     let path = args.file.display();
     if args.file.exists() {
-        return Err(
-            Error::new(ErrorClass::Other, format!("`{path}` exists already")).hint("name another file")
-        );
+        return Err(Error::new(ErrorClass::Other, format!("`{path}` already exists"))
+            .hint("choose another file name"));
     }
     ops::write_blueprint(&args.file, &text)?;
-    note(&format!("wrote `{path}`; look through it, then `castrum plan {path}`\n"));
+    note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
     Ok(exit::SUCCESS)
 }
 
-/// A provider that cannot be meant.
+/// A provider name that is not syntactically valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` cannot be the name of a provider")]
-struct NotAProvider(String);
+#[error("`{0}` is not a valid provider name")]
+struct InvalidProviderName(String);
 
-/// A blueprint of the cluster `name` on `provider`.
-fn template(name: &ClusterName, provider: &str) -> Result<String, NotAProvider> {
-    // Providers are named by the same rule as sites.
+/// Returns a starter blueprint for the cluster `name` on `provider`.
+fn template(name: &ClusterName, provider: &str) -> Result<String, InvalidProviderName> {
+    // Provider names follow the same rule as site names.
     if provider.parse::<SiteName>().is_err() {
-        return Err(NotAProvider(provider.to_owned()));
+        return Err(InvalidProviderName(provider.to_owned()));
     }
-    let groups = if provider == "ssh" { EXISTING } else { MADE };
+    let groups = if provider == "ssh" { EXISTING_HOST_GROUPS } else { PROVISIONED_GROUPS };
     let site = match provider {
-        "local" => "on this machine, each node a Debian of its own; it needs root",
-        "ssh" => "machines that exist already, reached over SSH",
-        "sim" => "simulated, for trying plans and forecasts",
-        _ => "made by the executable `castrum-provider-NAME` beside `castrum` or on PATH",
+        "local" => "Each node is a Debian container on this machine, which requires root",
+        "ssh" => "The nodes are existing hosts, reached over SSH",
+        "sim" => "The nodes are simulated, for trying out plans",
+        _ => "This provider is a `castrum-provider-NAME` executable next to `castrum` or on PATH",
     };
     // Nodes of `local` share this machine, so they have no size.
     let groups = if provider == "local" { groups.replace(SIZE, "") } else { groups.to_owned() };
@@ -62,22 +63,22 @@ const AWS_SITE: &str = "  here:
     settings:
       region: eu-central-1
       zones: [eu-central-1a, eu-central-1b]
-      # The address ranges that may administer the cluster. Put your own address here.
+      # CIDR ranges that may administer the cluster. Replace the example with your own address.
       admin: [203.0.113.7/32]
 ";
 
 const TEMPLATE: &str = "\
-# A blueprint: everything about one cluster. `castrum explain` tells what each field means, `castrum validate` checks
-# this file, `castrum plan` shows what would be done, and `castrum apply` does it.
+# This blueprint describes one cluster. Run `castrum validate` to check it, `castrum plan` to preview the changes
+# and `castrum apply` to create the cluster. `castrum explain` describes each field.
 apiVersion: castrum/v1
 name: @name@
 
-# The places that nodes are made in: @about@.
+# Sites are where nodes run. @about@.
 sites:
   here: { provider: @provider@ }
 
 @groups@
-# The platform. Settings are by component, as in `settings: { prometheus: { retention: 7d } }`.
+# The software to install. Settings are per component, such as `settings: { prometheus: { retention: 7d } }`.
 stack: { name: swarm }
 
 # How many agents may be updated at the same time. This is the default.
@@ -91,48 +92,48 @@ timeouts:
   heartbeat: 30s
   drain: 5m
 
-# Who may log in as `castrum`, beside Castrum itself.
+# Additional SSH public keys that may log in to the nodes as the user `castrum`.
 access:
   authorizedKeys: []
 ";
 
-const MADE: &str = "\
+const PROVISIONED_GROUPS: &str = "\
 groups:
-  # 1, 3, 5 or 7 masters: they carry the quorum store and the control plane; 3 survive the loss of one.
+  # Masters run the quorum store and the control plane. Use 1, 3, 5 or 7; 3 tolerate one failure.
   masters:
     role: master
     count: 3
     # size: { cpus: 2, memory: 4GiB, disk: 20GiB }
-  # Workloads run here; reached from inside only.
+  # Agents run workloads and are reachable only from inside the cluster.
   agents:
     role: agent
     count: 1
     # labels: { tier: gold }
     # disks: [{ size: 100GiB, mount: /data }]
-  # The edge runs here; reached from outside.
+  # Public agents run the edge proxy and accept traffic from outside the cluster.
   public:
     role: public-agent
     count: 1
     # openPorts: [8080/tcp]
 ";
 
-const EXISTING: &str = "\
-# The addresses are examples: put your machines here. A machine can also have `user`, `port`, `key` (the path of a
+const EXISTING_HOST_GROUPS: &str = "\
+# Replace the example addresses with your own. A machine can also have `user`, `port`, `key` (the path of a
 # private key), `hostKey` (a public key; without one it must be in `known_hosts`) and `privateAddress`.
 groups:
-  # 1, 3, 5 or 7 masters: they carry the quorum store and the control plane; 3 survive the loss of one.
+  # Masters run the quorum store and the control plane. Use 1, 3, 5 or 7; 3 tolerate one failure.
   masters:
     role: master
     machines:
       - { address: 192.0.2.11 }
       - { address: 192.0.2.12 }
       - { address: 192.0.2.13 }
-  # Workloads run here; reached from inside only.
+  # Agents run workloads and are reachable only from inside the cluster.
   agents:
     role: agent
     machines:
       - { address: 192.0.2.21 }
-  # The edge runs here; reached from outside.
+  # Public agents run the edge proxy and accept traffic from outside the cluster.
   public:
     role: public-agent
     machines:
@@ -146,7 +147,7 @@ mod tests {
     use crate::commands::validate::tests::validate;
 
     #[test]
-    fn every_beginning_is_valid_and_canonical() {
+    fn every_template_is_valid_and_formatted() {
         let name: ClusterName = "first".parse().expect("a name");
         for provider in ["local", "ssh", "sim", "aws"] {
             let text = template(&name, provider).expect("a blueprint");
@@ -159,9 +160,9 @@ mod tests {
         }
     }
 
-    /// Who takes away a `#` must not be met by an error.
+    /// Uncommenting an example line must not cause an error.
     #[test]
-    fn what_is_commented_out_is_valid_too() {
+    fn commented_out_examples_are_valid() {
         let name: ClusterName = "first".parse().expect("a name");
         let text = template(&name, "local").expect("a blueprint");
         let text = ["size:", "labels:", "disks:", "openPorts:"]
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_provider_has_a_name() {
+    fn invalid_provider_name_is_rejected() {
         let name: ClusterName = "first".parse().expect("a name");
         assert!(template(&name, "x: {").is_err());
     }

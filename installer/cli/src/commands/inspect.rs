@@ -1,4 +1,4 @@
-//! `castrum status`, `preflight`, `get`, `graph`, `explain wait` and `wait-for`: commands that change nothing.
+//! Read-only commands: `castrum status`, `preflight`, `get`, `graph`, `explain wait` and `wait-for`.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::args::{self, Format, Global, GraphFormat};
 use crate::exit;
 use crate::output::{note, opts, print, print_json};
 use crate::terminal::Terminal;
-use crate::view::World;
-use crate::view::condition::Gate;
-use crate::view::explain_wait::{Question, is_about, waits_json, waits_text};
-use crate::view::get::{Filter, Subject, get_json, get_text};
+use crate::view::ClusterView;
+use crate::view::condition::WaitCondition;
+use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
+use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{self, graph_text};
 use crate::view::preflight::{is_clear, preflight_json, preflight_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
@@ -51,21 +51,21 @@ pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Er
     let cluster = ops::inspect(&context, &Terminal::new(global), lock).await?;
     if let Some(node) = node.as_ref().filter(|node| !cluster.preview.desired.nodes.contains_key(*node)) {
         let error = Error::new(ErrorClass::Usage, format!("the blueprint declares no node `{node}`"));
-        return Err(error.hint("the blueprint is named with `-f`"));
+        return Err(error.hint("use `-f` to specify the blueprint file"));
     }
     ops::warn_without_keyring(&context, &Terminal::new(global), &cluster.preview.observed)?;
-    let lacks = cluster.preview.site_preflight().await;
+    let failures = cluster.preview.site_preflight().await;
     let (world, now, node) = (world(&context, &cluster), cluster.preview.clock.now(), node.as_ref());
     match global.output {
-        Format::Table => print(&preflight_text(&world, &lacks, node, &opts(global, now))),
-        format => print_json(&preflight_json(&world, &lacks, node, now), format),
+        Format::Table => print(&preflight_text(&world, &failures, node, &opts(global, now))),
+        format => print_json(&preflight_json(&world, &failures, node, now), format),
     }
-    Ok(if is_clear(&world, &lacks, node) { exit::SUCCESS } else { ErrorClass::Preflight.code() })
+    Ok(if is_clear(&world, &failures, node) { exit::SUCCESS } else { ErrorClass::Preflight.code() })
 }
 
 /// `castrum get`.
 pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
-    let subject: Subject = parse(&args.what)?;
+    let kind: ListKind = parse(&args.kind)?;
     let role = args.role.as_deref().map(parse).transpose()?;
     let group = args.group.as_deref().map(parse).transpose()?;
     let site = args.site.as_deref().map(parse).transpose()?;
@@ -76,8 +76,8 @@ pub async fn get(args: &args::Get, global: &Global) -> Result<u8, Error> {
     let cluster = ops::inspect(&context, &Terminal::new(global), lock).await?;
     let (world, now) = (world(&context, &cluster), cluster.preview.clock.now());
     match global.output {
-        Format::Table => print(&get_text(subject, &world, &filter, &opts(global, now))),
-        format => print_json(&get_json(subject, &world, &filter, now), format),
+        Format::Table => print(&get_text(kind, &world, &filter, &opts(global, now))),
+        format => print_json(&get_json(kind, &world, &filter, now), format),
     }
     Ok(exit::SUCCESS)
 }
@@ -117,7 +117,7 @@ pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
     let text = graph_text(&desired, &context.stack, format);
     if args.format.is_none() && global.output == Format::Yaml {
         print_json(
-            &serde_json::from_str(&text).map_err(|error| Error::of(ErrorClass::Other, &error))?,
+            &serde_json::from_str(&text).map_err(|error| Error::from_error(ErrorClass::Other, &error))?,
             Format::Yaml,
         );
     } else {
@@ -132,16 +132,17 @@ pub async fn explain_waits(args: &args::Explain, global: &Global) -> Result<u8, 
     let lock = context.existing_lock()?;
     let cluster = ops::inspect(&context, &Terminal::new(global), Some(lock)).await?;
     ops::warn_without_keyring(&context, &Terminal::new(global), &cluster.preview.observed)?;
-    let (world, now, about) = (world(&context, &cluster), cluster.preview.clock.now(), args.about.as_deref());
-    if let Some(about) = about.filter(|about| !can_wait(&world, about)) {
+    let (world, now, subject) =
+        (world(&context, &cluster), cluster.preview.clock.now(), args.subject.as_deref());
+    if let Some(subject) = subject.filter(|subject| !is_known_subject(&world, subject)) {
         let error = Error::new(
             ErrorClass::Usage,
-            format!("`{about}` is no node, no component and nothing that waits"),
+            format!("`{subject}` is not a node, a component or a blocked step"),
         );
-        return Err(error.hint("the blueprint is named with `-f`"));
+        return Err(error.hint("use `-f` to specify the blueprint file"));
     }
     let blueprint = args.blueprint.file.display().to_string();
-    let question = Question { about, blueprint: &blueprint, run: cluster.is_running };
+    let question = WaitQuery { about: subject, blueprint: &blueprint, run: cluster.is_running };
     match global.output {
         Format::Table => print(&waits_text(&world, question, &opts(global, now))),
         format => print_json(&waits_json(&world, question, now), format),
@@ -149,48 +150,51 @@ pub async fn explain_waits(args: &args::Explain, global: &Global) -> Result<u8, 
     Ok(exit::SUCCESS)
 }
 
-fn can_wait(world: &World<'_>, about: &str) -> bool {
-    world.desired.nodes.keys().any(|node| node.as_str() == about)
-        || world.desired.renderer.names().any(|name| name.as_str() == about)
-        || world.plan.blocked.iter().any(|blocked| is_about(about, &blocked.subject, blocked.node.as_ref()))
+fn is_known_subject(world: &ClusterView<'_>, subject: &str) -> bool {
+    world.desired.nodes.keys().any(|node| node.as_str() == subject)
+        || world.desired.renderer.names().any(|name| name.as_str() == subject)
+        || world.plan.blocked.iter().any(|blocked| is_about(subject, &blocked.subject, blocked.node.as_ref()))
         || world
             .plan
             .steps
             .iter()
-            .any(|step| is_about(about, &step.id.clone().into(), step.action.node().as_ref()))
+            .any(|step| is_about(subject, &step.id.clone().into(), step.action.node().as_ref()))
 }
 
 /// `castrum wait-for`.
 pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error> {
-    let gate: Gate = parse(&args.gate)?;
+    let condition: WaitCondition = parse(&args.condition)?;
     let context = Context::load(&args.blueprint.file)?;
     let watcher = Watcher::open(&context, &Terminal::new(global), Duration::from_secs(args.timeout)).await?;
     let desired = &watcher.desired;
-    gate.check(desired).map_err(|error| Error::of(ErrorClass::Usage, &error))?;
-    let (mut told, mut awaited) = (String::new(), "a first look at the cluster".to_owned());
-    let is_open = |observed: &Observed, now| {
-        let seen = gate.evaluate(desired, observed, now);
-        let text = format!("{gate} waits for {}, last saw {}\n", seen.awaited, seen.last_seen);
-        if !seen.open && text != told {
+    condition.check(desired).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
+    let (mut last_message, mut awaited) = (String::new(), "the first observation of the cluster".to_owned());
+    let is_met = |observed: &Observed, now| {
+        let evaluation = condition.evaluate(desired, observed, now);
+        let text = format!(
+            "{condition}: waiting for {}; last observed: {}\n",
+            evaluation.awaited, evaluation.last_seen
+        );
+        if !evaluation.met && text != last_message {
             note(&text);
-            (told, awaited) = (text, seen.awaited);
+            (last_message, awaited) = (text, evaluation.awaited);
         }
-        seen.open
+        evaluation.met
     };
-    if !watcher.until(is_open).await {
-        let text = format!("`{gate}` is not open after {} s", args.timeout);
-        return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("it waits for {awaited}")));
+    if !watcher.until(is_met).await {
+        let text = format!("condition `{condition}` was not met within {} s", args.timeout);
+        return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
     }
     if global.output != Format::Table {
         print_json(
-            &serde_json::json!({ "format_version": 1, "gate": args.gate, "open": true }),
+            &serde_json::json!({ "format_version": 1, "condition": args.condition, "met": true }),
             global.output,
         );
     }
     Ok(exit::SUCCESS)
 }
 
-fn world<'a>(context: &'a Context, cluster: &'a Inspection) -> World<'a> {
+fn world<'a>(context: &'a Context, cluster: &'a Inspection) -> ClusterView<'a> {
     let Inspection { preview, plan, lock, .. } = cluster;
-    World { desired: &preview.desired, observed: &preview.observed, plan, lock, stack: &context.stack }
+    ClusterView { desired: &preview.desired, observed: &preview.observed, plan, lock, stack: &context.stack }
 }

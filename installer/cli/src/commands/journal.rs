@@ -3,7 +3,7 @@
 use castrum_engine::clock::SystemClock;
 use castrum_engine::ops::{self, Context, Error, ErrorClass, JournalWatch};
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use castrum_provider::Clock as _;
 
 use super::parse;
@@ -28,25 +28,25 @@ pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
     if !args.follow {
         return Ok(exit::SUCCESS);
     }
-    let changed = JournalWatch::of(&project)?;
+    let changed = JournalWatch::new(&project)?;
     loop {
-        // A run that begins now is followed too.
+        // Also follow runs that start later.
         filter.run = None;
         changed.wait().await;
         let newer = ops::read_events(&project, &terminal)?;
-        let fresh = newer.get(events.len()..).unwrap_or_default();
-        let started = newer.iter().rfind(|event| matches!(event.what, What::RunStarted { .. }));
+        let new_events = newer.get(events.len()..).unwrap_or_default();
+        let started = newer.iter().rfind(|event| matches!(event.kind, EventKind::RunStarted { .. }));
         let started = started.map_or(Timestamp(0), |event| event.at);
         match global.output {
             Format::Table => {
-                let lines = fresh.iter().filter(|event| filter.matches(event));
+                let lines = new_events.iter().filter(|event| filter.matches(event));
                 let lines: Vec<String> =
                     lines.filter_map(|event| event_line(event, started, &opts(global, event.at))).collect();
                 for line in lines {
                     print(&format!("{line}\n"));
                 }
             }
-            format => print_lines(&events_ndjson(fresh, &filter), format),
+            format => print_lines(&events_ndjson(new_events, &filter), format),
         }
         if output::write_error().is_some() {
             return Ok(exit::SUCCESS);

@@ -23,16 +23,23 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
         }
         Some(args::KeysCommand::Reseal(reseal)) => {
             ops::reseal_keyring(&Context::load(args.file())?, &Terminal::approving(global, reseal.yes))?;
-            note("sealed anew\n");
+            note("re-encrypted the keyring\n");
             Ok(exit::SUCCESS)
         }
     }
 }
 
 async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
-    let KeyList { preview, keyring, facts } = ops::list_keys(context, &Terminal::new(global)).await?;
+    let KeyList { preview, keyring, authorities: facts } =
+        ops::list_keys(context, &Terminal::new(global)).await?;
     let (keys, observed, now) = (&preview.desired.keys, &preview.observed, preview.clock.now());
-    let view = KeysView { keys, facts: &facts, begun: keyring.rotation_begun(), keyring: &keyring, observed };
+    let view = KeysView {
+        keys,
+        facts: &facts,
+        rotation_started: keyring.rotation_started_at(),
+        keyring: &keyring,
+        observed,
+    };
     match global.output {
         Format::Table => print(&keys_text(&view, &opts(global, now))),
         format => print_json(&keys_json(&view, now), format),
@@ -68,7 +75,7 @@ pub async fn admin_cert(args: &args::AdminCert, global: &Global) -> Result<u8, E
 
 /// Prints a shell command on standard error.
 fn example(title: &str, words: &[&str]) -> Result<(), Error> {
-    let line = command_line(words).map_err(|error| Error::of(ErrorClass::Other, &error))?;
+    let line = command_line(words).map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
     note(&format!("\n{title}:\n  {line}\n"));
     Ok(())
 }

@@ -91,5 +91,5 @@ fn load(blueprint: &Path) -> Result<Context, Error> {
 
 /// Parses an argument, reporting a failure as a usage error.
 fn parse<T: FromStr<Err: std::error::Error>>(text: &str) -> Result<T, Error> {
-    text.parse().map_err(|error| Error::of(ErrorClass::Usage, &error))
+    text.parse().map_err(|error| Error::from_error(ErrorClass::Usage, &error))
 }

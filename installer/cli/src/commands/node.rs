@@ -22,10 +22,10 @@ use crate::terminal::Terminal;
 /// Runs a `node` subcommand.
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     let file = args.file();
-    let wanted = |node: &str, want, reason: Option<&String>| {
+    let options = |node: &str, availability, reason: Option<&String>| {
         Ok::<_, Error>(AvailabilityOptions {
             node: parse(node)?,
-            want,
+            want: availability,
             reason: reason.cloned(),
             timeout: None,
             force: false,
@@ -39,16 +39,16 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
             ssh(&context, node, &[line]).await
         }
         Node::Cordon(args) => {
-            let wanted = wanted(&args.node, Availability::Cordoned, args.reason.as_ref())?;
-            set_availability(file, &wanted, Terminal::new(global)).await
+            let options = options(&args.node, Availability::Cordoned, args.reason.as_ref())?;
+            set_availability(file, &options, Terminal::new(global)).await
         }
         Node::Drain(args) => {
-            let wanted = wanted(&args.aside.node, Availability::Drained, args.aside.reason.as_ref())?;
-            let wanted = AvailabilityOptions { timeout: args.timeout, force: args.force, ..wanted };
-            set_availability(file, &wanted, Terminal::approving(global, args.yes)).await
+            let options = options(&args.cordon.node, Availability::Drained, args.cordon.reason.as_ref())?;
+            let options = AvailabilityOptions { timeout: args.timeout, force: args.force, ..options };
+            set_availability(file, &options, Terminal::approving(global, args.yes)).await
         }
         Node::Uncordon { node, .. } => {
-            set_availability(file, &wanted(node, Availability::Active, None)?, Terminal::new(global)).await
+            set_availability(file, &options(node, Availability::Active, None)?, Terminal::new(global)).await
         }
         Node::Replace(args) => replace(args, global).await,
     }
@@ -57,14 +57,15 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
 async fn ssh(context: &Context, node: &str, words: &[String]) -> Result<u8, Error> {
     let session = ops::node_session(context, &parse(node)?).await?;
     if !words.is_empty() {
-        // As with `ssh HOST COMMAND...`, the words are one line for the node's shell.
+        // As with `ssh HOST COMMAND...`, the arguments are joined into one line for the remote shell.
         return exit_code(shell::command(&session, &words.join(" ")).await);
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Error::new(ErrorClass::Usage, "there is no terminal for a shell")
+        return Err(Error::new(ErrorClass::Usage, "an interactive shell requires a terminal")
             .hint("give a command after `--`"));
     }
-    let terminal = shell::Terminal::standard().map_err(|error| Error::of(ErrorClass::Other, &error))?;
+    let terminal =
+        shell::Terminal::standard().map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
     let kind = std::env::var("TERM").ok();
     exit_code(shell::shell(&session, terminal, kind.as_deref()).await)
 }
@@ -75,10 +76,10 @@ fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error>
     {
         return Ok(exit::SUCCESS);
     }
-    match status.map_err(|error| Error::of(ErrorClass::Other, &error))? {
+    match status.map_err(|error| Error::from_error(ErrorClass::Other, &error))? {
         ExitStatus::Code(status) => Ok(u8::try_from(status).unwrap_or(ErrorClass::Other.code())),
         ExitStatus::Signal(name) => {
-            Err(Error::new(ErrorClass::Other, format!("the command was ended by signal {name}")))
+            Err(Error::new(ErrorClass::Other, format!("the command was terminated by signal {name}")))
         }
     }
 }
@@ -92,8 +93,8 @@ async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
     }
     let pinned = ops::cancel_replacement(&context, &terminal, &node).await?;
     match global.output {
-        Format::Table if pinned => note(&format!("{node} keeps its machine.\n")),
-        Format::Table => note(&format!("No replacement of {node} is pinned.\n")),
+        Format::Table if pinned => note(&format!("Cancelled the replacement of {node}.\n")),
+        Format::Table => note(&format!("{node} has no pending replacement.\n")),
         format => print_json(&json!({ "format_version": 1, "node": node, "cancelled": pinned }), format),
     }
     Ok(exit::SUCCESS)
@@ -101,37 +102,42 @@ async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
 
 async fn set_availability(
     file: &Path,
-    wanted: &AvailabilityOptions,
+    options: &AvailabilityOptions,
     terminal: Terminal<'_>,
 ) -> Result<u8, Error> {
-    let run = ops::set_availability(&load(file)?, &terminal, wanted).await?;
+    let run = ops::set_availability(&load(file)?, &terminal, options).await?;
     if terminal.global.output == Format::Table {
-        note(&availability_text(file, wanted, &run.outcome));
+        note(&availability_text(file, options, &run.outcome));
     }
     Ok(run.code())
 }
 
-/// How it ended, and how it is undone or gone on with.
-fn availability_text(file: &Path, wanted: &AvailabilityOptions, outcome: &Outcome) -> String {
-    let (node, want, file) = (&wanted.node, wanted.want, file.display());
-    let undo = format!("hint: `castrum node uncordon {node} -f {file}` undoes it\n");
-    let reached = wanted.is_reached(outcome);
-    if reached && want.is_active() {
-        return format!("{node} takes workload again\n");
+/// Describes the result of a cordon, drain or uncordon, with hints on how to resume or undo it.
+fn availability_text(file: &Path, options: &AvailabilityOptions, outcome: &Outcome) -> String {
+    let (node, availability, file) = (&options.node, options.want, file.display());
+    let undo = format!("hint: run `castrum node uncordon {node} -f {file}` to undo this\n");
+    let reached = options.is_reached(outcome);
+    if reached && availability.is_active() {
+        return format!("{node} accepts workloads again\n");
     }
     if reached {
-        return format!("{node} is {want}\n{undo}");
+        return format!("{node} is {availability}\n{undo}");
     }
-    let waits = outcome.plan.blocked.iter().find(|blocked| blocked.node.as_ref() == Some(node));
-    let why = match (waits, outcome.progress) {
-        (Some(blocked), _) => format!("it waits for {}; last seen: {}", blocked.waits_for, blocked.last_seen),
-        (None, Some(Progress::Converged)) if outcome.observed.nodes.contains_key(node) => {
-            "workload is left, and was not waited for".to_owned()
+    let blocker = outcome.plan.blocked.iter().find(|blocked| blocked.node.as_ref() == Some(node));
+    let reason = match (blocker, outcome.progress) {
+        (Some(blocked), _) => {
+            format!("waiting for {}; last observed: {}", blocked.waits_for, blocked.last_seen)
         }
-        (None, _) => "its agent is not heard".to_owned(),
+        (None, Some(Progress::Converged)) if outcome.observed.nodes.contains_key(node) => {
+            "workloads are still running, and Castrum did not wait for them".to_owned()
+        }
+        (None, _) => "its agent is unreachable".to_owned(),
     };
-    let go_on = format!(
-        "hint: it is pinned as wanted: the same command goes on with it, and so does `castrum apply {file}`\n"
+    let resume = format!(
+        "hint: the request is saved in the lock file; run the same command or `castrum apply {file}` to continue\n"
     );
-    format!("{node} is not {want} yet: {why}\n{go_on}{}", if want.is_active() { "" } else { &undo })
+    format!(
+        "{node} is not {availability} yet: {reason}\n{resume}{}",
+        if availability.is_active() { "" } else { &undo }
+    )
 }

@@ -32,17 +32,16 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
         settings: settings(&args.settings)?,
         site: args.blueprint.as_deref().zip(args.site.as_deref()),
     };
-    let stopping = "\nstopping: what was made is removed; Ctrl-C again leaves at once\n";
-    let terminal = Terminal { stopping, ..Terminal::approving(global, args.yes) };
+    let stopping = "\nstopping: deleting the test resources; press Ctrl-C again to exit immediately\n";
+    let terminal = Terminal { interrupt_message: stopping, ..Terminal::approving(global, args.yes) };
     let ProviderCheckResult { outcomes, cleanup } = ops::check_provider(&terminal, options).await?;
     let Some(outcomes) = outcomes else {
-        note("\nstopped; what was made is removed again\n");
+        note("\nstopped; cleaning up the test resources\n");
         return cleanup.map(|()| ErrorClass::Interrupted.code());
     };
     if global.output != Format::Table {
-        let left = cleanup.as_ref().err().map(|error| &error.message);
-        let document =
-            json!({ "format_version": 1, "provider": args.name, "checks": outcomes, "left_over": left });
+        let cleanup_error = cleanup.as_ref().err().map(|error| &error.message);
+        let document = json!({ "format_version": 1, "provider": args.name, "checks": outcomes, "cleanup_error": cleanup_error });
         print_json(&document, global.output);
     }
     note(&verdict_text(&args.name, &outcomes));
@@ -55,9 +54,8 @@ fn settings(given: &[String]) -> Result<BTreeMap<String, Value>, Error> {
     let mut settings = BTreeMap::new();
     for text in given {
         let Some((key, value)) = text.split_once('=').filter(|(key, _)| !key.is_empty()) else {
-            return Err(
-                Error::new(ErrorClass::Usage, format!("`{text}` is no setting")).hint("write KEY=VALUE")
-            );
+            return Err(Error::new(ErrorClass::Usage, format!("invalid setting `{text}`"))
+                .hint("use the form `KEY=VALUE`"));
         };
         let value = serde_json::from_str(value).unwrap_or_else(|_| value.into());
         settings.insert(key.to_owned(), value);

@@ -1,7 +1,7 @@
 //! `castrum recover`, `forget` and `unlock`: commands that repair a project's state.
 
 use castrum_engine::ops::{self, Context, Error};
-use castrum_engine::state::told;
+use castrum_engine::state::describe_lease;
 
 use super::load;
 use crate::args::{self, Format, Global};
@@ -31,13 +31,13 @@ pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error>
 /// `castrum forget`.
 pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
     ops::forget(&Context::load(&args.blueprint.file)?, &Terminal::approving(global, args.yes), &args.name)?;
-    note(&format!("`{}` is forgotten.\n", args.name));
+    note(&format!("`{}` is no longer tracked.\n", args.name));
     Ok(exit::SUCCESS)
 }
 
 /// `castrum unlock`.
 pub fn unlock(args: &args::Unlock) -> Result<u8, Error> {
     let lease = ops::unlock(&Context::load(&args.blueprint.file)?, &args.id)?;
-    note(&format!("broken: {}\n", told(&lease)));
+    note(&format!("released the lease: {}\n", describe_lease(&lease)));
     Ok(exit::SUCCESS)
 }

@@ -14,18 +14,18 @@ use crate::view::changes::{Changes, upgrade_json, upgrade_text};
 pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
     let context = load(&args.blueprint.file)?;
     let (terminal, target) = (Terminal::approving(global, args.yes), target(args.images, &args.components));
-    if !args.only.check {
+    if !args.preview.check {
         let result = ops::upgrade(&context, &terminal, target).await?;
         return Ok(result.map_or(exit::SUCCESS, |result| summarize(&context, &result, global)));
     }
     let (pins, plan) = ops::check_upgrade(&context, &terminal, target).await?;
     let changes = Changes { components: &plan.changes, machines: &plan.machines };
     match global.output {
-        Format::Table => print(&upgrade_text(&pins, changes, &plan.proof, &opts(global, plan.now))),
-        format => print_json(&upgrade_json(&pins, changes, &plan.proof), format),
+        Format::Table => print(&upgrade_text(&pins, changes, &plan.disruption, &opts(global, plan.now))),
+        format => print_json(&upgrade_json(&pins, changes, &plan.disruption), format),
     }
     plan.check()?;
-    Ok(if args.only.detailed_exitcode && !pins.is_empty() { exit::DIFFERENCES } else { exit::SUCCESS })
+    Ok(if args.preview.detailed_exitcode && !pins.is_empty() { exit::DIFFERENCES } else { exit::SUCCESS })
 }
 
 /// `castrum rollback`.

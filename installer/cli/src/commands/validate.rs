@@ -1,4 +1,4 @@
-//! `castrum validate`: everything that is wrong with a blueprint, at once.
+//! `castrum validate`: reports all errors and warnings in a blueprint.
 
 use std::fmt::Write as _;
 
@@ -15,41 +15,43 @@ use crate::output::{note, print_json};
 
 /// `castrum validate`.
 pub fn run(args: &args::Blueprint, global: &Global) -> Result<u8, Error> {
-    let verdict = match Context::validate(&args.file) {
-        Ok(context) => Verdict { blueprint: Some(context.blueprint), findings: context.findings },
-        Err(Error { findings: Some(findings), .. }) => Verdict { blueprint: None, findings: *findings },
+    let report = match Context::validate(&args.file) {
+        Ok(context) => ValidationReport { blueprint: Some(context.blueprint), findings: context.findings },
+        Err(Error { findings: Some(findings), .. }) => {
+            ValidationReport { blueprint: None, findings: *findings }
+        }
         Err(error) => return Err(error),
     };
     match global.output {
-        Format::Table => note(&verdict.render()),
-        format => print_json(&verdict.to_json(), format),
+        Format::Table => note(&report.render()),
+        format => print_json(&report.to_json(), format),
     }
-    Ok(if verdict.is_valid() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
+    Ok(if report.is_valid() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
 }
 
-/// What there is to say about a blueprint.
+/// The result of validating a blueprint.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Verdict {
+pub struct ValidationReport {
     /// The blueprint, if it is valid.
     pub blueprint: Option<Blueprint>,
-    /// Everything that was found.
+    /// All errors and warnings.
     pub findings: Findings,
 }
 
-impl Verdict {
+impl ValidationReport {
     /// Whether the blueprint can be used.
     fn is_valid(&self) -> bool {
         self.blueprint.is_some()
     }
 
-    /// The findings and a last line, for people.
+    /// Renders the findings and a summary line as text.
     fn render(&self) -> String {
         let mut out = self.findings.render();
         let Some(blueprint) = &self.blueprint else {
             let _ = writeln!(out, "{}", self.findings);
             return out;
         };
-        let _ = write!(out, "`{}` is a valid blueprint: {}", self.findings.file, contents(blueprint));
+        let _ = write!(out, "`{}` is a valid blueprint: {}", self.findings.file, node_summary(blueprint));
         if self.findings.count(Severity::Warning) > 0 {
             let _ = write!(out, "; {}", self.findings.summary());
         }
@@ -57,24 +59,24 @@ impl Verdict {
         out
     }
 
-    /// The same for programs.
+    /// Renders the findings as JSON.
     fn to_json(&self) -> Value {
         self.findings.to_json()
     }
 }
 
-fn contents(blueprint: &Blueprint) -> String {
-    let of_role = |role: Role| {
+fn node_summary(blueprint: &Blueprint) -> String {
+    let count_role = |role: Role| {
         let groups = blueprint.groups.values().filter(move |group| group.role == role);
         groups.map(|group| u64::from(group.count)).sum::<u64>()
     };
-    let several = |count: u64, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
-    let sites = several(blueprint.sites.len() as u64, "site");
+    let plural = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    let sites = plural(blueprint.sites.len() as u64, "site");
     format!(
         "{}, {} and {} in {sites}",
-        several(of_role(Role::Master), "master"),
-        several(of_role(Role::Agent), "agent"),
-        several(of_role(Role::PublicAgent), "public agent"),
+        plural(count_role(Role::Master), "master"),
+        plural(count_role(Role::Agent), "agent"),
+        plural(count_role(Role::PublicAgent), "public agent"),
     )
 }
 
@@ -91,56 +93,58 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Checks the blueprint that the file named `file` holds.
-    pub(crate) fn validate(file: &str, bytes: &[u8]) -> Verdict {
+    /// Validates a blueprint. `file` is the name to use in error messages.
+    pub(crate) fn validate(file: &str, bytes: &[u8]) -> ValidationReport {
         match check(&read(file, bytes)) {
-            Ok(checked) => Verdict { blueprint: Some(checked.blueprint), findings: checked.warnings },
-            Err(findings) => Verdict { blueprint: None, findings },
+            Ok(checked) => {
+                ValidationReport { blueprint: Some(checked.blueprint), findings: checked.warnings }
+            }
+            Err(findings) => ValidationReport { blueprint: None, findings },
         }
     }
 
     const GOOD: &str = include_str!("../../../../blueprints/examples/local.yaml");
 
     #[test]
-    fn a_valid_blueprint_is_said_to_be_so() {
-        let verdict = validate("cluster.yaml", GOOD.as_bytes());
+    fn valid_blueprint_is_reported_as_valid() {
+        let report = validate("cluster.yaml", GOOD.as_bytes());
         let line = "`cluster.yaml` is a valid blueprint: 3 masters, 1 agent and 1 public agent in 1 site\n";
-        assert_eq!(verdict.render(), line);
-        assert_eq!(verdict.to_json()["valid"], true);
+        assert_eq!(report.render(), line);
+        assert_eq!(report.to_json()["valid"], true);
     }
 
     #[test]
-    fn warnings_do_not_make_it_invalid() {
+    fn warnings_do_not_invalidate_a_blueprint() {
         let text =
             "apiVersion: castrum/v1\nname: a\nsites: {s: {provider: sim}}\ngroups: {m: {role: master}}\n";
-        let verdict = validate("cluster.yaml", text.as_bytes());
-        assert!(verdict.is_valid());
-        assert!(verdict.render().ends_with("in 1 site; 2 warnings\n"), "{}", verdict.render());
+        let report = validate("cluster.yaml", text.as_bytes());
+        assert!(report.is_valid());
+        assert!(report.render().ends_with("in 1 site; 2 warnings\n"), "{}", report.render());
     }
 
     #[test]
-    fn every_finding_is_said_at_once() {
-        let verdict =
+    fn all_findings_are_reported_together() {
+        let report =
             validate("cluster.yaml", GOOD.replace("count", "cuont").replace("name", "nmae").as_bytes());
-        assert!(!verdict.is_valid());
-        let text = verdict.render();
+        assert!(!report.is_valid());
+        let text = report.render();
         assert_eq!(text.matches("did you mean `count`?").count(), 3, "{text}");
         assert!(text.contains("did you mean `name`?"), "{text}");
-        assert_eq!(verdict.to_json()["valid"], false);
+        assert_eq!(report.to_json()["valid"], false);
     }
 
     #[test]
-    fn of_a_huge_file_no_more_than_needed_is_read() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("huge.yaml");
+    fn huge_file_is_read_only_up_to_the_limit() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("huge.yaml");
         File::create(&path).and_then(|file| file.set_len(100 * 1024 * 1024)).expect("a huge file");
-        let bytes = read_blueprint(&path).expect("its beginning");
+        let bytes = read_blueprint(&path).expect("the start of the file");
         assert_eq!(bytes.len(), BYTES_LIMIT + 1);
-        assert!(validate("huge.yaml", &bytes).render().contains("at most 1024 KiB"));
+        assert!(validate("huge.yaml", &bytes).render().contains("size limit of 1024 KiB"));
     }
 
     #[test]
-    fn a_file_that_is_not_there_is_named() {
+    fn error_names_the_missing_file() {
         let error = read_blueprint(Path::new("/nowhere/cluster.yaml")).expect_err("no file");
         assert_eq!(error.to_string(), "the blueprint `/nowhere/cluster.yaml` cannot be read");
         assert!(std::error::Error::source(&error).is_some());

@@ -14,12 +14,14 @@ pub fn inventory_text(inventory: &Observed, lock: &Lock) -> String {
         0 => format!("No resources of the cluster `{}` were found.", lock.pins.cluster_name),
         count => format!("Resources of the cluster `{}` to delete ({count}):", lock.pins.cluster_name),
     }];
-    lines.extend(inventory.resources.iter().map(|(path, seen)| format!("  {path}  {}", clean(&seen.id))));
+    lines.extend(
+        inventory.resources.iter().map(|(path, resource)| format!("  {path}  {}", clean(&resource.id))),
+    );
     for (name, site) in &lock.pins.sites {
         lines.extend(site.identity.iter().map(|identity| format!("Site `{name}`: {}", clean(identity))));
     }
-    for blind in &inventory.blind {
-        let (site, reason) = (&blind.site, clean(&blind.reason));
+    for unobserved in &inventory.unobserved {
+        let (site, reason) = (&unobserved.site, clean(&unobserved.reason));
         lines.push(format!(
             "warning: cannot list all resources of the site `{site}`, so some may remain: {reason}"
         ));
@@ -38,29 +40,33 @@ pub fn blocked_removals_text(removals: &BTreeSet<ResourcePath>) -> String {
 /// Explains a key rotation on `nodes` nodes, of which the `unreachable` ones will delay it.
 pub fn rotation_text(nodes: usize, unreachable: &[NodeName]) -> String {
     let text = format!(
-        "New keys take the place of all that there are (the CA, those for manifests and join tokens, and the one that logs in),\n\
-         on {nodes} nodes, in three changes: all come to trust both, all get certificates of the new CA, all cease to trust the\n\
-         old ones. What reads keys only when it starts is restarted in each of them, masters one at a time.\n"
+        "This replaces all keys (the CA, the manifest and join token keys, and the SSH key) on {nodes} \
+         nodes, in three stages:\nnodes trust both CAs, nodes get certificates from the new CA, and nodes \
+         stop trusting the old keys.\nComponents that read keys only at startup are restarted in each \
+         stage, masters one at a time.\n"
     );
     if unreachable.is_empty() {
         return text;
     }
     let names: Vec<&str> = unreachable.iter().map(NodeName::as_str).collect();
-    format!("{text}note: not heard now, and waited for after the first change: {}\n", names.join(", "))
+    format!(
+        "{text}note: the rotation will wait after the first stage for these unreachable nodes: {}\n",
+        names.join(", ")
+    )
 }
 
 /// Explains the effects of encrypting the keyring with `next`.
-pub fn reseal_text(next: &Unlock) -> String {
+pub fn reencrypt_text(next: &Unlock) -> String {
     let with = match next {
         Unlock::Passphrase(_) => {
-            "the new passphrase, which CASTRUM_KEYRING_PASSPHRASE has to say then".to_owned()
+            "the new passphrase; set CASTRUM_KEYRING_PASSPHRASE to it afterwards".to_owned()
         }
         Unlock::KeyFile(path) => {
-            format!("a new key in `{}`, and no passphrase is to be set then", path.display())
+            format!("a new key in `{}`; do not set a passphrase afterwards", path.display())
         }
     };
     format!(
-        "The keyring and later backups are sealed with {with}.\n\
-         Earlier backups, and copies of the keyring, stay as they are: they need what opens them now.\n"
+        "The keyring and future backups will be encrypted with {with}.\nExisting backups and copies of the \
+         keyring are unchanged and still need the current key or passphrase.\n"
     )
 }

@@ -8,64 +8,65 @@ use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NameError, NodeName, Role, Timestamp};
 use castrum_model::status::Phase;
 use castrum_planner::desired::{Desired, DesiredNode};
-use castrum_planner::observed::{Heard, Observed};
+use castrum_planner::observed::{Heartbeat, Observed};
 
 use super::health::worst_check;
 use super::names::ranges;
 use super::style::age;
 
-/// Something that can be waited for.
+/// A condition that `castrum wait-for` accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Gate {
-    /// Every node is heard, and every component that it carries is healthy.
+pub enum WaitCondition {
+    /// Every node is reachable, and all its components are healthy.
     Healthy,
-    /// The node's agent is heard.
+    /// The node's agent is reachable.
     Node(NodeName),
-    /// The node is heard, and every component that it carries is healthy.
+    /// The node is reachable, and all its components are healthy.
     NodeHealthy(NodeName),
-    /// The component is healthy on every node that carries it.
+    /// The component is healthy on every node that runs it.
     Component(ComponentName),
-    /// Every node of the role is heard and healthy.
+    /// Every node of the role is reachable and healthy.
     Role(Role),
     /// Every quorum store is healthy on a majority of its masters.
     Quorum,
 }
 
-/// Why a gate cannot be waited for.
+/// The reason why a `wait-for` condition is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum GateError {
-    /// It is not written as a gate is.
+pub enum WaitConditionError {
+    /// The text matches no condition syntax.
     #[error(
-        "`{text}` is no gate; there are `healthy`, `quorum`, `node/NAME`, `node/NAME/healthy`, `component/NAME` and `role/ROLE`"
+        "unknown condition `{text}`; expected `healthy`, `quorum`, `node/NAME`, `node/NAME/healthy`, \
+         `component/NAME` or `role/ROLE`"
     )]
-    Form {
-        /// What was written.
+    Syntax {
+        /// The input text.
         text: String,
     },
-    /// It names what could not be a name.
-    #[error("the gate names nothing that could exist")]
+    /// The condition contains an invalid name.
+    #[error("the condition contains an invalid name")]
     Name(#[from] NameError),
-    /// It names a role that there is not.
-    #[error("`{text}` is no role; there are `master`, `agent` and `public-agent`")]
+    /// The role is unknown.
+    #[error("unknown role `{text}`; expected `master`, `agent` or `public-agent`")]
     Role {
-        /// What was written.
+        /// The input text.
         text: String,
     },
-    /// The cluster has no such thing: what is waited for would never come.
-    #[error("this cluster has no {what} `{name}`; it has {known}")]
+    /// The cluster has no such node, component or role, so the wait would never end.
+    #[error("this cluster has no {kind} `{name}`; it has {available}")]
     Absent {
-        /// A node, a component, a role.
-        what: &'static str,
+        /// The kind of object: a node, a component or a role.
+        kind: &'static str,
         /// Its name.
         name: String,
-        /// What there is.
-        known: String,
+        /// The names that exist.
+        available: String,
     },
 }
 
-impl FromStr for Gate {
-    type Err = GateError;
-    fn from_str(text: &str) -> Result<Self, GateError> {
+impl FromStr for WaitCondition {
+    type Err = WaitConditionError;
+    fn from_str(text: &str) -> Result<Self, WaitConditionError> {
         let parts: Vec<&str> = text.split('/').collect();
         match parts[..] {
             ["healthy"] => Ok(Self::Healthy),
@@ -75,9 +76,9 @@ impl FromStr for Gate {
             ["component", name] => Ok(Self::Component(name.parse()?)),
             ["role", name] => {
                 let known = Role::ALL.into_iter().find(|role| role.as_str() == name);
-                known.map(Self::Role).ok_or_else(|| GateError::Role { text: short(name) })
+                known.map(Self::Role).ok_or_else(|| WaitConditionError::Role { text: short(name) })
             }
-            _ => Err(GateError::Form { text: short(text) }),
+            _ => Err(WaitConditionError::Syntax { text: short(text) }),
         }
     }
 }
@@ -86,7 +87,7 @@ fn short(text: &str) -> String {
     clean(text).chars().take(80).collect()
 }
 
-impl fmt::Display for Gate {
+impl fmt::Display for WaitCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Healthy => f.write_str("healthy"),
@@ -99,164 +100,175 @@ impl fmt::Display for Gate {
     }
 }
 
-/// How a gate stands.
+/// The result of evaluating a `wait-for` condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Awaited {
-    /// Whether it is open.
-    pub open: bool,
-    /// What is still awaited; what holds, if it is open.
+pub struct WaitOutcome {
+    /// Whether the condition is met.
+    pub met: bool,
+    /// A description of the condition, with the progress if it is not met.
     pub awaited: String,
-    /// What was last seen of that.
+    /// The latest relevant observation.
     pub last_seen: String,
 }
 
-impl Gate {
-    /// Whether the cluster has what the gate names.
-    pub fn check(&self, desired: &Desired) -> Result<(), GateError> {
-        let absent =
-            |what, name: &str, known: String| Err(GateError::Absent { what, name: name.to_owned(), known });
+impl WaitCondition {
+    /// Checks that the node, component or role in the condition exists.
+    pub fn check(&self, desired: &Desired) -> Result<(), WaitConditionError> {
+        let absent = |kind, name: &str, available: String| {
+            Err(WaitConditionError::Absent { kind, name: name.to_owned(), available })
+        };
         match self {
             Self::Node(node) | Self::NodeHealthy(node) if !desired.nodes.contains_key(node) => {
                 absent("node", node.as_str(), ranges(desired.nodes.keys().map(NodeName::as_str), 6))
             }
-            Self::Component(name) if !carried(desired).contains(name) => {
-                let known: Vec<_> = carried(desired).into_iter().map(ComponentName::as_str).collect();
-                absent("component", name.as_str(), known.join(", "))
+            Self::Component(name) if !deployed_components(desired).contains(name) => {
+                let available: Vec<_> =
+                    deployed_components(desired).into_iter().map(ComponentName::as_str).collect();
+                absent("component", name.as_str(), available.join(", "))
             }
             Self::Role(role) if !desired.nodes.values().any(|node| node.role == *role) => {
-                let known =
+                let available =
                     Role::ALL.into_iter().filter(|role| desired.nodes.values().any(|n| n.role == *role));
-                absent("node of role", role.as_str(), known.map(Role::as_str).collect::<Vec<_>>().join(", "))
+                absent(
+                    "node of role",
+                    role.as_str(),
+                    available.map(Role::as_str).collect::<Vec<_>>().join(", "),
+                )
             }
             _ => Ok(()),
         }
     }
 
-    /// How the gate stands.
-    pub fn evaluate(&self, desired: &Desired, observed: &Observed, now: Timestamp) -> Awaited {
-        let look = Look { desired, observed, now };
+    /// Evaluates the condition against the observed state.
+    pub fn evaluate(&self, desired: &Desired, observed: &Observed, now: Timestamp) -> WaitOutcome {
+        let evaluator = Evaluator { desired, observed, now };
         match self {
-            Self::Healthy => look.all_of(desired.nodes.iter(), "every node to be healthy"),
-            Self::Role(role) => look.all_of(
+            Self::Healthy => evaluator.all_of(desired.nodes.iter(), "every node to be healthy"),
+            Self::Role(role) => evaluator.all_of(
                 desired.nodes.iter().filter(|(_, node)| node.role == *role),
                 &format!("every {role} to be healthy"),
             ),
             Self::NodeHealthy(name) => {
-                look.all_of(desired.nodes.get_key_value(name), &format!("{name} to be healthy"))
+                evaluator.all_of(desired.nodes.get_key_value(name), &format!("{name} to be healthy"))
             }
-            Self::Node(name) => look.heard_gate(name),
-            Self::Component(name) => look.component(name),
-            Self::Quorum => look.quorum(),
+            Self::Node(name) => evaluator.node_reachable(name),
+            Self::Component(name) => evaluator.component(name),
+            Self::Quorum => evaluator.quorum(),
         }
     }
 }
 
-/// What some node that is declared carries.
-fn carried(desired: &Desired) -> BTreeSet<&ComponentName> {
+/// Returns the components that at least one declared node runs.
+fn deployed_components(desired: &Desired) -> BTreeSet<&ComponentName> {
     let roles: BTreeSet<Role> = desired.nodes.values().map(|node| node.role).collect();
-    roles.iter().filter_map(|role| desired.carried.get(role)).flatten().collect()
+    roles.iter().filter_map(|role| desired.role_components.get(role)).flatten().collect()
 }
 
-/// One look at the world.
-struct Look<'a> {
+/// Evaluates conditions against one observation of the cluster.
+struct Evaluator<'a> {
     desired: &'a Desired,
     observed: &'a Observed,
     now: Timestamp,
 }
 
-impl Look<'_> {
-    fn heard(&self, name: &NodeName) -> Option<&Heard> {
-        let heard = self.observed.nodes.get(name)?.heard.as_ref()?;
-        let silence = u64::from(self.desired.limits.silence_seconds) * 1000;
-        (self.now.since(heard.at) < silence).then_some(heard)
+impl Evaluator<'_> {
+    fn recent_heartbeat(&self, name: &NodeName) -> Option<&Heartbeat> {
+        let heartbeat = self.observed.nodes.get(name)?.heartbeat.as_ref()?;
+        let timeout_ms = u64::from(self.desired.limits.heartbeat_seconds) * 1000;
+        (self.now.since(heartbeat.at) < timeout_ms).then_some(heartbeat)
     }
 
-    /// What keeps a node from being heard.
-    fn unheard(&self, name: &NodeName) -> Option<String> {
-        if self.heard(name).is_some() {
+    /// Returns why a node is unreachable, or `None` if it is reachable.
+    fn unreachable_reason(&self, name: &NodeName) -> Option<String> {
+        if self.recent_heartbeat(name).is_some() {
             return None;
         }
-        let last = self.observed.nodes.get(name).and_then(|seen| seen.heard.as_ref());
-        Some(match last.and_then(|heard| age(heard.at, self.now)) {
-            Some(age) => format!("{name} was last heard {age} ago"),
-            None => format!("{name} was never heard"),
+        let last = self.observed.nodes.get(name).and_then(|node| node.heartbeat.as_ref());
+        Some(match last.and_then(|heartbeat| age(heartbeat.at, self.now)) {
+            Some(age) => format!("{name} last reported {age} ago"),
+            None => format!("{name} has never reported"),
         })
     }
 
-    /// What keeps a node from running what it was given: what is healthy there is what ran before.
-    fn behind(&self, name: &NodeName) -> Option<String> {
-        self.observed.nodes.get(name)?.awaited()?;
-        Some(match &self.heard(name)?.status.fell_back {
-            Some(back) => format!("{name} went back from its change: {}", back.why),
-            None => format!("{name} has not taken up what it was given"),
+    /// Returns why a node is not running its latest manifest. Its health then describes the previous release.
+    fn outdated_reason(&self, name: &NodeName) -> Option<String> {
+        self.observed.nodes.get(name)?.pending_manifest()?;
+        Some(match &self.recent_heartbeat(name)?.status.rolled_back {
+            Some(rollback) => format!("{name} rolled back its update: {}", rollback.reason),
+            None => format!("{name} has not applied its latest manifest"),
         })
     }
 
-    /// What keeps a component of a node from being healthy.
+    /// Returns why a component on a node is not healthy.
     fn unhealthy(&self, name: &NodeName, component: &ComponentName) -> Option<String> {
-        let Some(heard) = self.heard(name) else { return self.unheard(name) };
-        let Some(status) = heard.status.components.get(component) else {
-            return Some(format!("{component} on {name} is not there yet"));
+        let Some(heartbeat) = self.recent_heartbeat(name) else { return self.unreachable_reason(name) };
+        let Some(status) = heartbeat.status.components.get(component) else {
+            return Some(format!("{component} on {name} is not installed yet"));
         };
         if status.phase == Phase::Healthy {
             return None;
         }
         let why = match (worst_check(status), &status.note) {
-            (Some((check, result)), _) => format!(": check {check} is {}: {}", result.verdict, result.seen),
+            (Some((check, result)), _) => format!(": check {check} is {}: {}", result.verdict, result.output),
             (None, Some(note)) => format!(": {note}"),
             (None, None) => String::new(),
         };
         Some(format!("{component} on {name} is {}{why}", status.phase))
     }
 
-    fn node_trouble(&self, name: &NodeName, node: &DesiredNode) -> Option<String> {
-        if let Some(unheard) = self.unheard(name) {
-            return Some(unheard);
+    fn node_problem(&self, name: &NodeName, node: &DesiredNode) -> Option<String> {
+        if let Some(unreachable_reason) = self.unreachable_reason(name) {
+            return Some(unreachable_reason);
         }
-        let problem = self.heard(name).and_then(|heard| heard.status.problem.as_ref());
-        let mut carried = self.desired.carried.get(&node.role).into_iter().flatten();
-        let trouble = carried.find_map(|component| self.unhealthy(name, component));
-        trouble.or_else(|| self.behind(name)).or_else(|| problem.map(|problem| format!("{name}: {problem}")))
+        let problem = self.recent_heartbeat(name).and_then(|heartbeat| heartbeat.status.problem.as_ref());
+        let mut components = self.desired.role_components.get(&node.role).into_iter().flatten();
+        let reason = components.find_map(|component| self.unhealthy(name, component));
+        reason
+            .or_else(|| self.outdated_reason(name))
+            .or_else(|| problem.map(|problem| format!("{name}: {problem}")))
     }
 
     fn all_of<'n>(
         &self,
         nodes: impl IntoIterator<Item = (&'n NodeName, &'n DesiredNode)>,
-        wanted: &str,
-    ) -> Awaited {
+        description: &str,
+    ) -> WaitOutcome {
         let (mut total, mut missing, mut first) = (0, Vec::new(), None);
         for (name, node) in nodes {
             total += 1;
-            if let Some(trouble) = self.node_trouble(name, node) {
+            if let Some(reason) = self.node_problem(name, node) {
                 missing.push(name.as_str());
-                first = first.or(Some(trouble));
+                first = first.or(Some(reason));
             }
         }
-        verdict(total, &missing, first, wanted)
+        verdict(total, &missing, first, description)
     }
 
-    fn heard_gate(&self, name: &NodeName) -> Awaited {
-        let unheard = self.unheard(name);
-        let missing = if unheard.is_some() { vec![name.as_str()] } else { Vec::new() };
-        verdict(1, &missing, unheard, &format!("the agent of {name} to be heard"))
+    fn node_reachable(&self, name: &NodeName) -> WaitOutcome {
+        let unreachable_reason = self.unreachable_reason(name);
+        let missing = if unreachable_reason.is_some() { vec![name.as_str()] } else { Vec::new() };
+        verdict(1, &missing, unreachable_reason, &format!("the agent of {name} to report"))
     }
 
-    fn component(&self, component: &ComponentName) -> Awaited {
-        let carriers = self.desired.nodes.iter().filter(|(_, node)| {
-            self.desired.carried.get(&node.role).is_some_and(|carried| carried.contains(component))
+    fn component(&self, component: &ComponentName) -> WaitOutcome {
+        let hosts = self.desired.nodes.iter().filter(|(_, node)| {
+            self.desired
+                .role_components
+                .get(&node.role)
+                .is_some_and(|components| components.contains(component))
         });
         let (mut total, mut missing, mut first) = (0, Vec::new(), None);
-        for (name, _) in carriers {
+        for (name, _) in hosts {
             total += 1;
-            if let Some(trouble) = self.unhealthy(name, component).or_else(|| self.behind(name)) {
+            if let Some(reason) = self.unhealthy(name, component).or_else(|| self.outdated_reason(name)) {
                 missing.push(name.as_str());
-                first = first.or(Some(trouble));
+                first = first.or(Some(reason));
             }
         }
-        verdict(total, &missing, first, &format!("{component} to be healthy on every node that carries it"))
+        verdict(total, &missing, first, &format!("{component} to be healthy on every node that runs it"))
     }
 
-    fn quorum(&self) -> Awaited {
+    fn quorum(&self) -> WaitOutcome {
         let masters: Vec<_> = self
             .desired
             .nodes
@@ -265,41 +277,40 @@ impl Look<'_> {
             .map(|(name, _)| name)
             .collect();
         let needed = masters.len() / 2 + 1;
-        let carried = self.desired.carried.get(&Role::Master).into_iter().flatten();
-        for component in carried.filter(|name| self.desired.renderer.is_quorum(name)) {
-            let troubles: Vec<_> =
-                masters.iter().filter_map(|name| self.unhealthy(name, component)).collect();
-            let healthy = masters.len() - troubles.len();
+        let components = self.desired.role_components.get(&Role::Master).into_iter().flatten();
+        for component in components.filter(|name| self.desired.renderer.is_quorum(name)) {
+            let reasons: Vec<_> = masters.iter().filter_map(|name| self.unhealthy(name, component)).collect();
+            let healthy = masters.len() - reasons.len();
             if healthy < needed {
-                return Awaited {
-                    open: false,
+                return WaitOutcome {
+                    met: false,
                     awaited: format!(
-                        "{component} to be healthy on {needed} of {} masters; it is on {healthy}",
+                        "{component} to be healthy on {needed} of {} masters; it is healthy on {healthy}",
                         masters.len()
                     ),
-                    last_seen: clean(troubles.first().map_or("", String::as_str)),
+                    last_seen: clean(reasons.first().map_or("", String::as_str)),
                 };
             }
         }
-        let open = !masters.is_empty();
-        Awaited {
-            open,
+        let met = !masters.is_empty();
+        WaitOutcome {
+            met,
             awaited: "a majority of the masters".to_owned(),
             last_seen: format!("{} declared", masters.len()),
         }
     }
 }
 
-fn verdict(total: usize, missing: &[&str], first: Option<String>, wanted: &str) -> Awaited {
+fn verdict(total: usize, missing: &[&str], first: Option<String>, description: &str) -> WaitOutcome {
     if missing.is_empty() {
-        let open = total > 0;
-        let last_seen = if open { format!("{total} of {total}") } else { "there is none".to_owned() };
-        return Awaited { open, awaited: wanted.to_owned(), last_seen };
+        let met = total > 0;
+        let last_seen = if met { format!("{total} of {total}") } else { "no matching node".to_owned() };
+        return WaitOutcome { met, awaited: description.to_owned(), last_seen };
     }
     let (done, names) = (total - missing.len(), ranges(missing.iter().copied(), 4));
-    Awaited {
-        open: false,
-        awaited: format!("{wanted}; {done} of {total} are, and not {names}"),
+    WaitOutcome {
+        met: false,
+        awaited: format!("{description}; {done} of {total} ready, pending: {names}"),
         last_seen: clean(&first.unwrap_or_default()),
     }
 }

@@ -3,22 +3,22 @@
 use castrum_engine::text::{clean, utc};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::status::Phase;
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::Progress;
 use serde_json::Value;
 
 use super::Opts;
-use super::blocked::gathered;
+use super::blocked::group_waits;
 use super::style::{Text, Tone, counted, duration, json_line, paint, wrap};
 
-/// Which events are shown; all of them if it says nothing.
+/// Selects journal events. The default filter matches all events.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventFilter {
-    /// Only of this run.
+    /// Only events of this run.
     pub run: Option<String>,
-    /// Only what concerns this node.
+    /// Only events about this node.
     pub node: Option<NodeName>,
-    /// Only of this kind, as the journal names it: `step-done`.
+    /// Only events of this kind, as named in the journal, such as `step-done`.
     pub kind: Option<String>,
 }
 
@@ -26,83 +26,96 @@ impl EventFilter {
     /// Whether `event` is to be shown.
     pub fn matches(&self, event: &Event) -> bool {
         self.run.as_ref().is_none_or(|run| *run == event.run)
-            && self.kind.as_ref().is_none_or(|kind| *kind == kind_of(&event.what))
-            && self.node.as_ref().is_none_or(|node| concerns(&event.what, node))
+            && self.kind.as_ref().is_none_or(|kind| *kind == kind_of(&event.kind))
+            && self.node.as_ref().is_none_or(|node| concerns(&event.kind, node))
     }
 }
 
-fn kind_of(what: &What) -> String {
-    let value = serde_json::to_value(what).unwrap_or_default();
+fn kind_of(kind: &EventKind) -> String {
+    let value = serde_json::to_value(kind).unwrap_or_default();
     value.get("event").and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
-fn concerns(what: &What, node: &NodeName) -> bool {
-    match what {
-        What::StepStarted { id, .. }
-        | What::StepProgress { id, .. }
-        | What::StepDone { id, .. }
-        | What::StepFailed { id, .. } => id.node().as_ref() == Some(node),
-        What::NodeAdmitted { node: of }
-        | What::NodeRefused { node: of, .. }
-        | What::NodeHeard { node: of }
-        | What::ComponentPhase { node: of, .. } => of == node,
-        What::Waiting { blocked } => blocked.iter().any(|blocked| blocked.node.as_ref() == Some(node)),
-        What::SetAside { debt } => debt.subject.node().as_ref() == Some(node),
-        What::RunStarted { .. }
-        | What::Looked { .. }
-        | What::Notice { .. }
-        | What::Interrupted
-        | What::RunFinished { .. } => false,
+fn concerns(kind: &EventKind, node: &NodeName) -> bool {
+    match kind {
+        EventKind::StepStarted { id, .. }
+        | EventKind::StepProgress { id, .. }
+        | EventKind::StepDone { id, .. }
+        | EventKind::StepFailed { id, .. } => id.node().as_ref() == Some(node),
+        EventKind::NodeJoined { node: event_node }
+        | EventKind::NodeRefused { node: event_node, .. }
+        | EventKind::NodeReachable { node: event_node }
+        | EventKind::ComponentPhase { node: event_node, .. } => event_node == node,
+        EventKind::Waiting { blocked } => blocked.iter().any(|blocked| blocked.node.as_ref() == Some(node)),
+        EventKind::MarkedFailed { failure } => failure.subject.node().as_ref() == Some(node),
+        EventKind::RunStarted { .. }
+        | EventKind::Refreshed { .. }
+        | EventKind::Notice { .. }
+        | EventKind::Interrupted
+        | EventKind::RunFinished { .. } => false,
     }
 }
 
-/// One event as a line, with the time since `started`; `None` if it is nothing for people.
+/// Formats one event with the time since `started`. Returns `None` for events that text output omits.
 pub fn event_line(event: &Event, started: Timestamp, opts: &Opts) -> Option<String> {
-    let (tone, sentence) = sentence(&event.what, event.at)?;
+    let (tone, sentence) = sentence(&event.kind, event.at)?;
     let elapsed = format!("+{}", duration(event.at.since(started)));
     let line = wrap(&format!("{elapsed:>8}  {sentence}"), opts.width, 12);
     let (time, rest) = line.split_at(line.len().min(8.max(elapsed.len())));
     Some(format!("{}{}", paint(opts.color, Tone::Dim, time), paint(opts.color, tone, rest)))
 }
 
-fn sentence(what: &What, at: Timestamp) -> Option<(Tone, String)> {
-    let (tone, text) = match what {
-        What::StepProgress { .. } => return None,
-        What::RunStarted { verb, cluster } => (Tone::Bold, format!("{verb} of cluster {cluster} has begun")),
-        What::Looked { resources, heard, blind } => (Tone::Dim, looked(*resources, *heard, *blind)),
-        What::StepStarted { id, reason } => (Tone::Dim, format!("> {id}: {reason}")),
-        What::StepDone { id, outcome } => (Tone::Plain, format!("done {id}: {outcome}")),
-        What::StepFailed { id, message, hint, retry_at } => {
+fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)> {
+    let (tone, text) = match kind {
+        EventKind::StepProgress { .. } => return None,
+        EventKind::RunStarted { command: verb, cluster } => {
+            (Tone::Bold, format!("{verb} of cluster {cluster} started"))
+        }
+        EventKind::Refreshed { resources, reachable, unobserved } => {
+            (Tone::Dim, observation_summary(*resources, *reachable, *unobserved))
+        }
+        EventKind::StepStarted { id, reason } => (Tone::Dim, format!("> {id}: {reason}")),
+        EventKind::StepDone { id, outcome } => (Tone::Plain, format!("done {id}: {outcome}")),
+        EventKind::StepFailed { id, message, hint, retry_at } => {
             let hint = hint.as_ref().map_or(String::new(), |hint| format!(" (hint: {hint})"));
             match retry_at {
                 Some(retry) => {
-                    let again = duration(retry.since(at));
-                    (Tone::Warn, format!("tried {id}: {message}; again in {again}{hint}"))
+                    let delay = duration(retry.since(at));
+                    (Tone::Warn, format!("error in {id}: {message}; retrying in {delay}{hint}"))
                 }
                 None => (Tone::Bad, format!("FAILED {id}: {message}{hint}")),
             }
         }
-        What::NodeAdmitted { node } => {
-            (Tone::Plain, format!("{node} proved its token and has its certificate"))
+        EventKind::NodeJoined { node } => {
+            (Tone::Plain, format!("{node} presented a valid join token and received its certificate"))
         }
-        What::NodeRefused { node, reason } => (Tone::Bad, format!("REFUSED {node}: {reason}")),
-        What::NodeHeard { node } => (Tone::Good, format!("{node} is heard")),
-        What::ComponentPhase { node, component, phase, note } => {
+        EventKind::NodeRefused { node, reason } => (Tone::Bad, format!("REFUSED {node}: {reason}")),
+        EventKind::NodeReachable { node } => (Tone::Good, format!("{node} is reachable")),
+        EventKind::ComponentPhase { node, component, phase, note } => {
             let note = note.as_ref().map_or(String::new(), |note| format!(": {note}"));
             (phase_tone(*phase), format!("{component} on {node} is {phase}{note}"))
         }
-        What::Waiting { blocked } => (Tone::Warn, waiting(blocked, at)),
-        What::SetAside { debt } => (Tone::Bad, format!("SET ASIDE {}: {}", debt.subject, debt.reason)),
-        What::Notice { text } => (Tone::Plain, format!("note: {text}")),
-        What::Interrupted => (Tone::Warn, "asked to stop: steps under way are finished".to_owned()),
-        What::RunFinished { progress, debt, code } => (Tone::Bold, finished(*progress, debt.len(), *code)),
+        EventKind::Waiting { blocked } => (Tone::Warn, waiting(blocked, at)),
+        EventKind::MarkedFailed { failure } => {
+            (Tone::Bad, format!("MARKED AS FAILED {}: {}", failure.subject, failure.reason))
+        }
+        EventKind::Notice { text } => (Tone::Plain, format!("note: {text}")),
+        EventKind::Interrupted => (Tone::Warn, "interrupted: waiting for running steps to finish".to_owned()),
+        EventKind::RunFinished { progress, failures: failure, code } => {
+            (Tone::Bold, finished(*progress, failure.len(), *code))
+        }
     };
     Some((tone, clean(&text)))
 }
 
-fn looked(resources: usize, heard: usize, blind: usize) -> String {
-    let blind = if blind == 0 { String::new() } else { format!(", {blind} could not be looked at") };
-    format!("looked: {}, {} heard{blind}", counted(resources, "resource"), counted(heard, "node"))
+fn observation_summary(resources: usize, reachable: usize, unobserved: usize) -> String {
+    let unobserved =
+        if unobserved == 0 { String::new() } else { format!(", {unobserved} could not be observed") };
+    format!(
+        "observed: {}, {} reachable{unobserved}",
+        counted(resources, "resource"),
+        counted(reachable, "node")
+    )
 }
 
 fn phase_tone(phase: Phase) -> Tone {
@@ -114,24 +127,24 @@ fn phase_tone(phase: Phase) -> Tone {
 }
 
 fn waiting(blocked: &[castrum_planner::plan::Blocked], at: Timestamp) -> String {
-    let waits = gathered(blocked, 4);
+    let waits = group_waits(blocked, 4);
     let Some(longest) = waits.first() else { return "waiting for nothing".to_owned() };
     let rest: usize = waits.iter().skip(1).map(|wait| wait.count).sum();
-    let more = if rest > 0 { format!(" (and {rest} more wait)") } else { String::new() };
+    let more = if rest > 0 { format!(" (and {rest} more waiting)") } else { String::new() };
     format!("waiting: {}{more}", longest.sentence(at))
 }
 
-fn finished(progress: Option<Progress>, debt: usize, code: u8) -> String {
+fn finished(progress: Option<Progress>, failures: usize, code: u8) -> String {
     let word = match progress {
         Some(Progress::Converged) => "nothing is left to do".to_owned(),
-        Some(Progress::Partial) => format!("{} set aside", counted(debt, "thing")),
-        Some(Progress::Pending) => "something is still awaited".to_owned(),
-        None => "it was stopped".to_owned(),
+        Some(Progress::Partial) => format!("{} marked as failed", counted(failures, "item")),
+        Some(Progress::Pending) => "some work is still pending".to_owned(),
+        None => "the run was stopped".to_owned(),
     };
-    format!("ended with {code}: {word}")
+    format!("finished with exit code {code}: {word}")
 }
 
-/// Events for people. Each run has a heading, and its lines count from its beginning.
+/// Renders events as text, with a heading per run and times relative to the run's start.
 pub fn events_text(events: &[Event], filter: &EventFilter, opts: &Opts) -> String {
     let mut text = Text::default();
     let mut starts: std::collections::BTreeMap<&str, Timestamp> = std::collections::BTreeMap::new();
@@ -151,7 +164,7 @@ pub fn events_text(events: &[Event], filter: &EventFilter, opts: &Opts) -> Strin
     text.0
 }
 
-/// Events for programs: one JSON document a line, as in the journal.
+/// Renders events as newline-delimited JSON, as in the journal.
 pub fn events_ndjson(events: &[Event], filter: &EventFilter) -> String {
     events.iter().filter(|event| filter.matches(event)).map(json_line).collect()
 }

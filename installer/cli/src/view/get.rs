@@ -13,16 +13,16 @@ use serde_json::{Value, json};
 
 use super::style::{Tone, bytes, duration, safe};
 use super::table::{Cell, Table, cell, toned};
-use super::{FORMAT_VERSION, Opts, World};
+use super::{ClusterView, FORMAT_VERSION, Opts};
 
-/// What can be listed.
+/// A kind of object that `castrum get` lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Subject {
-    /// The declared nodes and how they are.
+pub enum ListKind {
+    /// The declared nodes and their health.
     Nodes,
     /// The components of the stack and where they are healthy.
     Components,
-    /// What is made, or shall be made, in the places.
+    /// The existing and desired provider resources.
     Resources,
     /// Every check of every node.
     Checks,
@@ -30,22 +30,22 @@ pub enum Subject {
     Firewall,
     /// The boot order.
     Waves,
-    /// Which port may be reached by whom, by role.
+    /// The sources that may reach each port, by role.
     Ports,
     /// The pinned packages.
     Packages,
-    /// The node that founded each membership.
-    Founders,
+    /// The bootstrap node of each clustered component.
+    BootstrapNodes,
 }
 
-/// It is not known what to list.
+/// The error for an unknown `castrum get` argument.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{word}` cannot be listed; there are: {}", Subject::ALL.map(Subject::as_str).join(", "))]
-pub struct UnknownSubject {
+#[error("`{word}` cannot be listed; expected one of: {}", ListKind::ALL.map(ListKind::as_str).join(", "))]
+pub struct UnknownListKind {
     word: String,
 }
 
-impl Subject {
+impl ListKind {
     /// Everything that can be listed.
     pub const ALL: [Self; 9] = [
         Self::Nodes,
@@ -56,10 +56,10 @@ impl Subject {
         Self::Waves,
         Self::Ports,
         Self::Packages,
-        Self::Founders,
+        Self::BootstrapNodes,
     ];
 
-    /// The word for it.
+    /// The name used on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Nodes => "nodes",
@@ -70,11 +70,11 @@ impl Subject {
             Self::Waves => "waves",
             Self::Ports => "ports",
             Self::Packages => "packages",
-            Self::Founders => "founders",
+            Self::BootstrapNodes => "bootstrap-nodes",
         }
     }
 
-    /// The headings of its table and the fields under them.
+    /// The table's column headings, each with the JSON path of its field.
     fn columns(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Nodes => &[
@@ -84,7 +84,7 @@ impl Subject {
                 ("ADDRESS", "address"),
                 ("MACHINE", "machine"),
                 ("AGENT", "agent/state"),
-                ("HEARD", "agent/age_ms"),
+                ("HEARTBEAT", "agent/age_ms"),
                 ("GEN", "generation"),
                 ("HEALTHY", "components/healthy"),
                 ("OF", "components/total"),
@@ -112,8 +112,8 @@ impl Subject {
                 ("CHECK", "name"),
                 ("VERDICT", "verdict"),
                 ("SINCE", "age_ms"),
-                ("SEEN", "seen"),
-                ("WHAT HOLDS", "description"),
+                ("OUTPUT", "output"),
+                ("DESCRIPTION", "description"),
             ],
             Self::Firewall => &[
                 ("NODES", "group"),
@@ -124,9 +124,7 @@ impl Subject {
                 ("FOR", "component"),
                 ("PURPOSE", "purpose"),
             ],
-            Self::Waves => {
-                &[("WAVE", "wave"), ("COMPONENTS", "components"), ("OPENS WHEN HEALTHY", "requires")]
-            }
+            Self::Waves => &[("WAVE", "wave"), ("COMPONENTS", "components"), ("REQUIRES", "requires")],
             Self::Ports => &[
                 ("PORT", "port"),
                 ("PROTO", "protocol"),
@@ -144,26 +142,26 @@ impl Subject {
                 ("SIZE", "size_bytes"),
                 ("SHA256", "sha256"),
             ],
-            Self::Founders => &[("COMPONENT", "component"), ("FOUNDER", "node")],
+            Self::BootstrapNodes => &[("COMPONENT", "component"), ("BOOTSTRAP NODE", "node")],
         }
     }
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for ListKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
 }
 
-impl FromStr for Subject {
-    type Err = UnknownSubject;
-    fn from_str(text: &str) -> Result<Self, UnknownSubject> {
-        let known = Self::ALL.into_iter().find(|subject| subject.as_str() == text);
-        known.ok_or_else(|| UnknownSubject { word: castrum_engine::text::clean(text) })
+impl FromStr for ListKind {
+    type Err = UnknownListKind;
+    fn from_str(text: &str) -> Result<Self, UnknownListKind> {
+        let known = Self::ALL.into_iter().find(|kind| kind.as_str() == text);
+        known.ok_or_else(|| UnknownListKind { word: castrum_engine::text::clean(text) })
     }
 }
 
-/// Which nodes a list is about; all of them if it says nothing.
+/// Selects the nodes that a list covers. The default filter matches all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
     /// Only nodes of this role.
@@ -175,55 +173,59 @@ pub struct Filter {
 }
 
 impl Filter {
-    fn is_open(&self) -> bool {
+    fn matches_all(&self) -> bool {
         *self == Self::default()
     }
 
-    fn admits(&self, node: &DesiredNode) -> bool {
+    fn matches(&self, node: &DesiredNode) -> bool {
         self.role.is_none_or(|role| role == node.role)
             && self.group.as_ref().is_none_or(|group| *group == node.group)
             && self.site.as_ref().is_none_or(|site| *site == node.machine.site)
     }
 
-    /// The roles of the nodes that are admitted.
-    fn roles(&self, world: &World<'_>) -> BTreeSet<Role> {
-        if self.is_open() {
+    /// The roles of the matching nodes.
+    fn roles(&self, world: &ClusterView<'_>) -> BTreeSet<Role> {
+        if self.matches_all() {
             return Role::ALL.into_iter().collect();
         }
-        world.desired.nodes.values().filter(|node| self.admits(node)).map(|node| node.role).collect()
+        world.desired.nodes.values().filter(|node| self.matches(node)).map(|node| node.role).collect()
     }
 
-    /// Whether some admitted node carries the component.
-    fn admits_component(roles: &BTreeSet<Role>, world: &World<'_>, name: &ComponentName) -> bool {
+    /// Whether a node with one of `roles` runs the component.
+    fn matches_component(roles: &BTreeSet<Role>, world: &ClusterView<'_>, name: &ComponentName) -> bool {
         world.stack.components.get(name).is_none_or(|component| !component.roles.is_disjoint(roles))
     }
 }
 
-fn items(subject: Subject, world: &World<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
-    match subject {
-        Subject::Nodes => lists::nodes(world, filter, now),
-        Subject::Components => lists::components(world, filter, now),
-        Subject::Resources => lists::resources(world, filter),
-        Subject::Checks => lists::checks(world, filter, now),
-        Subject::Firewall => ports::firewall(world, filter),
-        Subject::Waves => lists::waves(world, filter),
-        Subject::Ports => ports::matrix(world, filter),
-        Subject::Packages => lists::packages(world, filter),
-        Subject::Founders => lists::founders(world, filter),
+fn items(kind: ListKind, world: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
+    match kind {
+        ListKind::Nodes => lists::nodes(world, filter, now),
+        ListKind::Components => lists::components(world, filter, now),
+        ListKind::Resources => lists::resources(world, filter),
+        ListKind::Checks => lists::checks(world, filter, now),
+        ListKind::Firewall => ports::firewall(world, filter),
+        ListKind::Waves => lists::waves(world, filter),
+        ListKind::Ports => ports::matrix(world, filter),
+        ListKind::Packages => lists::packages(world, filter),
+        ListKind::BootstrapNodes => lists::bootstrap_nodes(world, filter),
     }
 }
 
-/// A list, for people.
-pub fn get_text(subject: Subject, world: &World<'_>, filter: &Filter, opts: &Opts) -> String {
-    let columns = subject.columns();
+/// Renders a list as a table.
+pub fn get_text(kind: ListKind, world: &ClusterView<'_>, filter: &Filter, opts: &Opts) -> String {
+    let columns = kind.columns();
     let heads: Vec<_> = columns.iter().map(|(head, _)| *head).collect();
     let mut table = Table::new(&heads);
-    for item in items(subject, world, filter, opts.now) {
+    for item in items(kind, world, filter, opts.now) {
         table.row(columns.iter().map(|(_, field)| field_cell(&item, field)).collect::<Vec<_>>());
     }
     if table.is_empty() {
-        let what = if subject == Subject::Firewall { "firewall rules" } else { subject.as_str() };
-        return format!("there are no {what}{}\n", if filter.is_open() { "" } else { " that match" });
+        let noun = match kind {
+            ListKind::Firewall => "firewall rules",
+            ListKind::BootstrapNodes => "bootstrap nodes",
+            _ => kind.as_str(),
+        };
+        return format!("there are no {noun}{}\n", if filter.matches_all() { "" } else { " that match" });
     }
     table.render(opts)
 }
@@ -245,18 +247,18 @@ fn field_cell(item: &Value, field: &str) -> Cell {
 
 fn tone(word: &str) -> Tone {
     match word {
-        "ok" | "as declared" => Tone::Good,
-        "critical" | "unknown" | "silent" | "never" | "absent" => Tone::Bad,
-        "warning" | "paused" | "off" | "differs" | "not ready" | "not made" | "surplus" => Tone::Warn,
+        "ok" | "up to date" => Tone::Good,
+        "critical" | "unknown" | "unreachable" | "never" | "absent" => Tone::Bad,
+        "warning" | "paused" | "off" | "differs" | "not ready" | "not created" | "surplus" => Tone::Warn,
         _ => Tone::Plain,
     }
 }
 
-/// A list, as data.
-pub fn get_json(subject: Subject, world: &World<'_>, filter: &Filter, now: Timestamp) -> Value {
+/// Returns a list as JSON.
+pub fn get_json(kind: ListKind, world: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Value {
     safe(json!({
         "format_version": FORMAT_VERSION,
-        "kind": subject.as_str(),
-        "items": items(subject, world, filter, now),
+        "kind": kind.as_str(),
+        "items": items(kind, world, filter, now),
     }))
 }

@@ -15,46 +15,47 @@ use super::FORMAT_VERSION;
 use super::names::ranges;
 use super::style::{counted, json_text, safe};
 
-/// The language of a drawing.
+/// The output format of `castrum graph`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GraphFormat {
     /// Graphviz.
     Dot,
     /// Mermaid.
     Mermaid,
-    /// A picture that stands alone.
+    /// A standalone SVG image.
     Svg,
-    /// Data.
+    /// JSON.
     Json,
 }
 
-/// Something that others depend on.
+/// A vertex of the dependency graph.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Vertex {
     pub(super) id: String,
     pub(super) kind: &'static str,
     pub(super) label: String,
     pub(super) detail: String,
-    /// Everything that it depends on has a smaller one.
+    /// The layer number, which is greater than that of every dependency.
     pub(super) layer: u32,
 }
 
-/// What depends on what.
+/// The dependency graph.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
     pub(super) vertices: Vec<Vertex>,
-    /// From what depends to what it depends on, as places in `vertices`.
+    /// Edges from a dependent to its dependency, as indexes into `vertices`.
     pub(super) edges: BTreeSet<(usize, usize)>,
-    places: BTreeMap<String, usize>,
+    indexes: BTreeMap<String, usize>,
 }
 
-/// The layer of machines; those of other nodes come after those of masters, whose addresses they are told.
+/// The layer of master machines. Other machines are in the next layer, because they need the masters'
+/// addresses.
 const MACHINES: u32 = 1;
 const NODES: u32 = 3;
 
-/// A drawing of what depends on what.
+/// Renders the dependency graph in `format`.
 pub fn graph_text(desired: &Desired, stack: &Stack, format: GraphFormat) -> String {
-    let graph = Graph::of(desired, stack);
+    let graph = Graph::build(desired, stack);
     match format {
         GraphFormat::Dot => dot(&graph, desired),
         GraphFormat::Mermaid => mermaid(&graph),
@@ -67,12 +68,12 @@ pub fn graph_text(desired: &Desired, stack: &Stack, format: GraphFormat) -> Stri
 struct Members<'a> {
     role: Role,
     site: &'a SiteName,
-    boot_data: bool,
+    user_data: bool,
     names: Vec<&'a NodeName>,
 }
 
 impl Graph {
-    fn of(desired: &Desired, stack: &Stack) -> Self {
+    fn build(desired: &Desired, stack: &Stack) -> Self {
         let mut graph = Self::default();
         for path in desired.resources.keys().filter(|path| path.kind != ResourceKind::Machine) {
             let detail = format!("{} in {}", path.kind, path.site);
@@ -80,27 +81,27 @@ impl Graph {
         }
         let mut groups: BTreeMap<&GroupName, Members<'_>> = BTreeMap::new();
         for (name, node) in desired.nodes.iter() {
-            let (role, site, boot_data) = (node.role, &node.machine.site, node.boot_data);
+            let (role, site, user_data) = (node.role, &node.machine.site, node.user_data);
             let members = groups.entry(&node.group);
-            members.or_insert_with(|| Members { role, site, boot_data, names: Vec::new() }).names.push(name);
+            members.or_insert_with(|| Members { role, site, user_data, names: Vec::new() }).names.push(name);
         }
         for (group, members) in &groups {
             graph.group(group, members, desired);
         }
         for (group, members) in &groups {
-            graph.boot_data(group, members, &groups);
+            graph.user_data(group, members, &groups);
         }
         graph.components(stack, &groups);
         graph
     }
 
     fn vertex(&mut self, id: &str, kind: &'static str, label: String, detail: String, layer: u32) {
-        self.places.insert(id.to_owned(), self.vertices.len());
+        self.indexes.insert(id.to_owned(), self.vertices.len());
         self.vertices.push(Vertex { id: id.to_owned(), kind, label, detail, layer });
     }
 
     fn edge(&mut self, from: &str, to: &str) {
-        if let (Some(from), Some(to)) = (self.places.get(from), self.places.get(to)) {
+        if let (Some(from), Some(to)) = (self.indexes.get(from), self.indexes.get(to)) {
             self.edges.insert((*from, *to));
         }
     }
@@ -122,14 +123,14 @@ impl Graph {
         }
     }
 
-    /// Boot data names the addresses of all masters.
-    fn boot_data(
+    /// Adds edges to the master machines, because user data contains the addresses of all masters.
+    fn user_data(
         &mut self,
         group: &GroupName,
         members: &Members<'_>,
         groups: &BTreeMap<&GroupName, Members<'_>>,
     ) {
-        if members.role == Role::Master || !members.boot_data {
+        if members.role == Role::Master || !members.user_data {
             return;
         }
         for (masters, _) in groups.iter().filter(|(_, members)| members.role == Role::Master) {
@@ -150,7 +151,7 @@ impl Graph {
             for required in &component.requires {
                 self.edge(&id, &format!("component/{required}"));
             }
-            // A node that carries what is required too is implied by it.
+            // Skip the edge to a node group if a required component already implies it.
             let implied = |role: &Role| {
                 component
                     .requires
@@ -165,7 +166,7 @@ impl Graph {
         }
     }
 
-    /// The layers that there are, each with its vertices.
+    /// Returns the vertex indexes of each layer.
     pub(super) fn layers(&self) -> BTreeMap<u32, Vec<usize>> {
         let mut layers: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
         for (at, vertex) in self.vertices.iter().enumerate() {
@@ -175,7 +176,7 @@ impl Graph {
     }
 }
 
-/// Text inside XML.
+/// Escapes `text` for XML.
 pub(super) fn xml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for char in clean(text).chars() {
@@ -200,9 +201,9 @@ fn dot(graph: &Graph, desired: &Desired) -> String {
         "digraph {} {{\n  rankdir=BT;\n  node [shape=box, fontname=\"sans-serif\"];\n",
         quoted(desired.name.as_str())
     );
-    for (layer, places) in graph.layers() {
+    for (layer, indexes) in graph.layers() {
         let _ = writeln!(out, "  subgraph layer_{layer} {{\n    rank=same;");
-        for vertex in places.into_iter().map(|at| &graph.vertices[at]) {
+        for vertex in indexes.into_iter().map(|at| &graph.vertices[at]) {
             let shape = match vertex.kind {
                 "component" => "box, style=rounded",
                 "nodes" => "box3d",

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NodeName};
-use castrum_planner::plan::{Blocked, Gate};
+use castrum_planner::plan::{Blocked, Condition};
 use serde::Serialize;
 
 use super::style::Text;
-use super::{Opts, World};
+use super::{ClusterView, Opts};
 
 /// The end of the journal of one component on one node.
 #[derive(Debug, Serialize)]
@@ -19,14 +19,14 @@ pub(crate) struct Log<'a> {
 }
 
 /// The log that explains a wait: that of a crashed component, or of the component that made a node roll back.
-pub(crate) fn log_of<'a>(world: &World<'a>, blocked: &'a Blocked) -> Option<Log<'a>> {
+pub(crate) fn log_of<'a>(world: &ClusterView<'a>, blocked: &'a Blocked) -> Option<Log<'a>> {
     let node = blocked.node.as_ref()?;
-    let status = &world.observed.nodes.get(node)?.heard.as_ref()?.status;
-    let (component, lines) = match &blocked.gate {
-        Gate::Checks { component } => (component, &status.components.get(component)?.log),
-        Gate::FellBack { .. } => {
-            let rollback = status.fell_back.as_ref()?;
-            (rollback.why.component()?, &rollback.log)
+    let status = &world.observed.nodes.get(node)?.heartbeat.as_ref()?.status;
+    let (component, lines) = match &blocked.condition {
+        Condition::Checks { component } => (component, &status.components.get(component)?.log),
+        Condition::RolledBack { .. } => {
+            let rollback = status.rolled_back.as_ref()?;
+            (rollback.reason.component()?, &rollback.log)
         }
         _ => return None,
     };
@@ -34,7 +34,10 @@ pub(crate) fn log_of<'a>(world: &World<'a>, blocked: &'a Blocked) -> Option<Log<
 }
 
 /// One log for each component: a component that crashes on many nodes usually does so for one reason.
-pub(crate) fn logs<'a>(world: &World<'a>, waits: impl IntoIterator<Item = &'a Blocked>) -> Vec<Log<'a>> {
+pub(crate) fn logs<'a>(
+    world: &ClusterView<'a>,
+    waits: impl IntoIterator<Item = &'a Blocked>,
+) -> Vec<Log<'a>> {
     let mut components = BTreeSet::new();
     let all = waits.into_iter().filter_map(|blocked| log_of(world, blocked));
     all.filter(|log| components.insert(log.component)).collect()
@@ -43,7 +46,7 @@ pub(crate) fn logs<'a>(world: &World<'a>, waits: impl IntoIterator<Item = &'a Bl
 /// Adds a section for each of the [`logs`].
 pub(crate) fn log_sections<'a>(
     text: &mut Text,
-    world: &World<'a>,
+    world: &ClusterView<'a>,
     waits: impl IntoIterator<Item = &'a Blocked>,
     opts: &Opts,
 ) {

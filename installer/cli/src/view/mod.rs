@@ -38,32 +38,32 @@ use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 
-/// The version of the form of every JSON document made here.
+/// The format version of all JSON output.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// What is known of one cluster.
+/// The cluster state that views render.
 #[derive(Debug, Clone, Copy)]
-pub struct World<'a> {
-    /// As it shall be.
+pub struct ClusterView<'a> {
+    /// The desired state.
     pub desired: &'a Desired,
-    /// As it was seen.
+    /// The observed state.
     pub observed: &'a Observed,
-    /// What is between the two.
+    /// The plan that leads from the observed to the desired state.
     pub plan: &'a Plan,
-    /// What is pinned.
+    /// The lock file.
     pub lock: &'a Lock,
-    /// The platform.
+    /// The stack definition.
     pub stack: &'a Stack,
 }
 
-/// How text is laid out.
+/// Options for text rendering.
 #[derive(Debug, Clone, Copy)]
 pub struct Opts {
-    /// How many columns there are; 0: as many as it takes.
+    /// The width in columns. 0 means unlimited.
     pub width: usize,
     /// Whether to use colour.
     pub color: bool,
-    /// What time it is.
+    /// The current time.
     pub now: Timestamp,
 }
 

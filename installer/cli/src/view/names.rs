@@ -1,6 +1,6 @@
-//! Names of nodes as people say them: `agents-1..agents-48`, and which node a step or a debt is about.
+//! Sorts node names naturally and abbreviates them to ranges, such as `agents-1..agents-48`.
 
-/// A name as its group and its number, so that `agents-2` comes before `agents-10`.
+/// Splits a name into group and number, so that `agents-2` sorts before `agents-10`.
 pub(crate) fn natural(name: &str) -> (&str, u64) {
     match name.rsplit_once('-') {
         Some((group, number)) => number.parse().map_or((name, 0), |number| (group, number)),
@@ -8,8 +8,8 @@ pub(crate) fn natural(name: &str) -> (&str, u64) {
     }
 }
 
-/// Names in as few words as it takes; runs of numbers become one word, and more than `most` words are counted.
-pub(crate) fn ranges<'a>(names: impl IntoIterator<Item = &'a str>, most: usize) -> String {
+/// Abbreviates consecutive names to ranges. Names beyond `max_ranges` ranges are only counted.
+pub(crate) fn ranges<'a>(names: impl IntoIterator<Item = &'a str>, max_ranges: usize) -> String {
     let mut sorted: Vec<_> = names.into_iter().collect();
     sorted.sort_unstable_by_key(|name| natural(name));
     sorted.dedup();
@@ -24,13 +24,13 @@ pub(crate) fn ranges<'a>(names: impl IntoIterator<Item = &'a str>, most: usize) 
             _ => runs.push((name, name, 1)),
         }
     }
-    let words = runs.iter().take(most).map(|(first, last, count)| match count {
+    let words = runs.iter().take(max_ranges).map(|(first, last, count)| match count {
         1 => (*first).to_owned(),
         2 => format!("{first}, {last}"),
         _ => format!("{first}..{last}"),
     });
     let mut words: Vec<String> = words.collect();
-    let rest: usize = runs.iter().skip(most).map(|(_, _, count)| count).sum();
+    let rest: usize = runs.iter().skip(max_ranges).map(|(_, _, count)| count).sum();
     if rest > 0 {
         words.push(format!("and {rest} more"));
     }

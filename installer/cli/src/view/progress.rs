@@ -14,7 +14,7 @@ use castrum_engine::events::Listener;
 use castrum_engine::text::clean;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::Opts;
@@ -22,8 +22,8 @@ use super::events::event_line;
 use super::style::{fit, json_line, paint};
 use state::State;
 
-/// With more nodes than this, only what goes wrong has a line of its own.
-const MANY: usize = 60;
+/// Above this node count, only failures get their own line.
+const VERBOSE_NODE_LIMIT: usize = 60;
 
 /// Options of a [`HumanScreen`].
 pub struct ScreenOpts {
@@ -37,7 +37,7 @@ pub struct ScreenOpts {
     pub nodes: usize,
 }
 
-/// A run, for people. Clones draw on the same screen.
+/// Displays a run as text. Clones share the same screen.
 #[derive(Clone)]
 pub struct HumanScreen(Arc<Mutex<Inner>>);
 
@@ -63,16 +63,16 @@ impl HumanScreen {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Redraws what changes as time goes by.
+    /// Redraws the status lines with the current time.
     pub fn tick(&self, now: Timestamp) {
         let mut inner = self.inner();
         if !inner.bar.is_hidden() && inner.state.is_running() {
-            inner.state.at(now);
+            inner.state.advance_to(now);
             inner.show("");
         }
     }
 
-    /// Writes a line above what is redrawn.
+    /// Prints `text` above the status lines.
     pub fn line(&self, text: &str) {
         let mut lines = String::new();
         for line in text.lines() {
@@ -88,18 +88,18 @@ impl HumanScreen {
 }
 
 impl Listener for HumanScreen {
-    fn hear(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event) {
         let mut inner = self.inner();
-        inner.state.take(event);
+        inner.state.record(event);
         let opts = inner.line_opts(event.at);
         let mut lines = String::new();
-        if inner.is_told(&event.what)
+        if inner.should_print(&event.kind)
             && let Some(line) = event_line(event, inner.state.started(), &opts)
         {
             lines.push_str(&line);
             lines.push('\n');
         }
-        if let What::Waiting { .. } = event.what
+        if let EventKind::Waiting { .. } = event.kind
             && inner.bar.is_hidden()
         {
             lines.push_str(&inner.state.heartbeat(&opts));
@@ -110,29 +110,31 @@ impl Listener for HumanScreen {
 
 impl Inner {
     fn line_opts(&self, now: Timestamp) -> Opts {
-        // A log has no width: lines are folded by whoever reads it.
+        // Log lines are not wrapped.
         let width = if self.bar.is_hidden() { 0 } else { (self.width)() };
         Opts { width, color: self.color, now }
     }
 
-    /// Whether an event has a line of its own.
-    fn is_told(&self, what: &What) -> bool {
-        let few = self.nodes <= MANY;
-        match what {
-            What::RunStarted { .. }
-            | What::NodeRefused { .. }
-            | What::SetAside { .. }
-            | What::Notice { .. }
-            | What::Interrupted
-            | What::RunFinished { .. } => true,
-            What::StepFailed { .. } => self.state.tells_failure(),
-            What::StepDone { .. } | What::NodeHeard { .. } => few,
-            What::ComponentPhase { phase, .. } => *phase == Phase::Failing || few && *phase == Phase::Healthy,
-            What::Looked { blind, .. } => *blind > 0,
-            What::StepStarted { .. }
-            | What::StepProgress { .. }
-            | What::NodeAdmitted { .. }
-            | What::Waiting { .. } => false,
+    /// Whether an event gets its own line.
+    fn should_print(&self, kind: &EventKind) -> bool {
+        let few = self.nodes <= VERBOSE_NODE_LIMIT;
+        match kind {
+            EventKind::RunStarted { .. }
+            | EventKind::NodeRefused { .. }
+            | EventKind::MarkedFailed { .. }
+            | EventKind::Notice { .. }
+            | EventKind::Interrupted
+            | EventKind::RunFinished { .. } => true,
+            EventKind::StepFailed { .. } => self.state.should_print_failure(),
+            EventKind::StepDone { .. } | EventKind::NodeReachable { .. } => few,
+            EventKind::ComponentPhase { phase, .. } => {
+                *phase == Phase::Failing || few && *phase == Phase::Healthy
+            }
+            EventKind::Refreshed { unobserved, .. } => *unobserved > 0,
+            EventKind::StepStarted { .. }
+            | EventKind::StepProgress { .. }
+            | EventKind::NodeJoined { .. }
+            | EventKind::Waiting { .. } => false,
         }
     }
 
@@ -160,7 +162,7 @@ impl Inner {
     }
 }
 
-/// A run, for programs: one JSON document a line.
+/// Prints a run's events as newline-delimited JSON.
 pub struct JsonScreen {
     out: Box<dyn Write + Send>,
 }
@@ -173,7 +175,7 @@ impl JsonScreen {
 }
 
 impl Listener for JsonScreen {
-    fn hear(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event) {
         let line = json_line(event);
         let _ = self.out.write_all(line.as_bytes()).and_then(|()| self.out.flush());
     }

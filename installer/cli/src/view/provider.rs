@@ -4,35 +4,35 @@ use std::fmt::Write as _;
 
 use castrum_engine::ops::ProviderInfo;
 use castrum_engine::text::clean;
-use castrum_model::resource::Abilities;
-use castrum_provider::conformance::{Outcome, Verdict};
+use castrum_model::resource::Capabilities;
+use castrum_provider::conformance::{CheckReport, Verdict};
 use serde_json::{Value, json};
 
 use super::style::{Tone, counted, paint};
 use super::table::{Table, cell, toned};
 use super::{FORMAT_VERSION, Opts};
 
-/// The providers for people.
+/// Renders the provider list as a table.
 pub fn listed_text(listed: &[ProviderInfo], opts: &Opts) -> String {
-    let mut table = Table::new(&["PROVIDER", "WHERE", "VERSION", "ABILITIES"]);
+    let mut table = Table::new(&["PROVIDER", "LOCATION", "VERSION", "CAPABILITIES"]);
     for provider in listed {
-        let abilities = match &provider.abilities {
-            Ok(abilities) => cell(in_words(abilities)),
+        let capabilities = match &provider.capabilities {
+            Ok(capabilities) => cell(capabilities_text(capabilities)),
             Err(failure) => toned(Tone::Warn, failure.to_string()),
         };
         let version = provider.version.as_deref().unwrap_or_default();
-        table.row([cell(&provider.name), cell(location(provider)), cell(version), abilities]);
+        table.row([cell(&provider.name), cell(location(provider)), cell(version), capabilities]);
     }
     table.render(opts)
 }
 
-fn in_words(abilities: &Abilities) -> String {
-    let kinds = abilities.kinds.iter().map(|kind| kind.as_str());
-    let more = [("boot data", abilities.boot_data), ("power", abilities.power)];
+fn capabilities_text(capabilities: &Capabilities) -> String {
+    let kinds = capabilities.kinds.iter().map(|kind| kind.as_str());
+    let more = [("user data", capabilities.user_data), ("power", capabilities.power)];
     kinds.chain(more.into_iter().filter_map(|(word, has)| has.then_some(word))).collect::<Vec<_>>().join(", ")
 }
 
-/// The providers for programs.
+/// Returns the provider list as JSON.
 pub fn listed_json(listed: &[ProviderInfo]) -> Value {
     let providers: Vec<Value> = listed
         .iter()
@@ -41,16 +41,16 @@ pub fn listed_json(listed: &[ProviderInfo]) -> Value {
                 "name": provider.name,
                 "path": provider.path,
                 "version": provider.version,
-                "abilities": provider.abilities.as_ref().ok(),
-                "failure": provider.abilities.as_ref().err(),
+                "capabilities": provider.capabilities.as_ref().ok(),
+                "failure": provider.capabilities.as_ref().err(),
             })
         })
         .collect();
     json!({ "format_version": FORMAT_VERSION, "providers": providers })
 }
 
-/// The line of one check, with the reason below it where it is not ok.
-pub fn checked_line(outcome: &Outcome, opts: &Opts) -> String {
+/// Formats one conformance check, followed by the reason if it failed or was skipped.
+pub fn checked_line(outcome: &CheckReport, opts: &Opts) -> String {
     let (word, tone, reason) = match &outcome.verdict {
         Verdict::Ok => ("ok", Tone::Good, None),
         Verdict::Failed(reason) => ("failed", Tone::Bad, Some(reason)),
@@ -64,13 +64,18 @@ pub fn checked_line(outcome: &Outcome, opts: &Opts) -> String {
     line
 }
 
-/// What came of all checks.
-pub fn verdict_text(name: &str, outcomes: &[Outcome]) -> String {
-    let count = |of: fn(&Verdict) -> bool| outcomes.iter().filter(|outcome| of(&outcome.verdict)).count();
+/// Summarizes the results of the conformance suite.
+pub fn verdict_text(name: &str, outcomes: &[CheckReport]) -> String {
+    let count =
+        |matches: fn(&Verdict) -> bool| outcomes.iter().filter(|outcome| matches(&outcome.verdict)).count();
     let failed = count(|verdict| matches!(verdict, Verdict::Failed(_)));
     let skipped = count(|verdict| matches!(verdict, Verdict::Skipped(_)));
     let ok = count(|verdict| *verdict == Verdict::Ok);
-    let judged = if failed > 0 { "does not keep to the contract" } else { "keeps to the contract" };
+    let judged = if failed > 0 {
+        "does not conform to the provider contract"
+    } else {
+        "conforms to the provider contract"
+    };
     format!("`{name}` {judged}: {} ok, {failed} failed, {skipped} skipped\n", counted(ok, "check"))
 }
 
@@ -89,14 +94,14 @@ mod tests {
     const OPTS: Opts = Opts { width: 100, color: false, now: Timestamp(0) };
 
     #[test]
-    fn a_provider_that_does_not_say_what_it_can_do_is_listed_with_the_reason() {
+    fn provider_that_fails_to_report_capabilities_is_listed_with_the_error() {
         let kinds = vec![ResourceKind::Network, ResourceKind::Machine];
-        let abilities = Abilities {
+        let capabilities = Capabilities {
             provider: "sim".to_owned(),
             kinds,
-            boot_data: true,
+            user_data: true,
             power: false,
-            ..Abilities::default()
+            ..Capabilities::default()
         };
         let failure = Failure::new(FailureClass::Invalid, "no \u{1b}[31mregion");
         let listed = [
@@ -104,44 +109,44 @@ mod tests {
                 name: "sim".to_owned(),
                 path: None,
                 version: Some("1.2.3".to_owned()),
-                abilities: Ok(abilities),
+                capabilities: Ok(capabilities),
             },
             ProviderInfo {
                 name: "far".to_owned(),
                 path: Some("/usr/bin/castrum-provider-far".into()),
                 version: None,
-                abilities: Err(failure),
+                capabilities: Err(failure),
             },
         ];
         let text = listed_text(&listed, &OPTS);
         let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split("  ").collect()).collect();
         assert_eq!(lines.len(), 3, "{text}");
-        assert!(text.contains("built in") && text.contains("network, machine, boot data"), "{text}");
+        assert!(text.contains("built in") && text.contains("network, machine, user data"), "{text}");
         assert!(text.contains("/usr/bin/castrum-provider-far") && !text.contains('\u{1b}'), "{text}");
         let json = listed_json(&listed);
-        assert_eq!(json["providers"][0]["abilities"]["power"], false);
+        assert_eq!(json["providers"][0]["capabilities"]["power"], false);
         assert_eq!(json["providers"][1]["failure"]["class"], "invalid");
     }
 
     #[test]
-    fn a_check_says_what_must_be_and_why_it_is_not() {
-        let outcome = |verdict| Outcome { check: Check::MakeAtOnce, verdict, took_ms: 3 };
+    fn conformance_output_shows_the_requirement_and_the_failure_reason() {
+        let outcome = |verdict| CheckReport { check: Check::ConcurrentCreate, verdict, duration_ms: 3 };
         let outcomes = [
             outcome(Verdict::Ok),
             outcome(Verdict::Failed("two\nthings".to_owned())),
             outcome(Verdict::Skipped("no machines".to_owned())),
         ];
         let text: String = outcomes.iter().map(|outcome| checked_line(outcome, &OPTS)).collect();
-        let wanted = "\
-ok       make-at-once       make it once when two ask at a time
-failed   make-at-once       make it once when two ask at a time
+        let expected = "\
+ok       concurrent-create  create a resource only once when two callers ensure it concurrently
+failed   concurrent-create  create a resource only once when two callers ensure it concurrently
                             two things
-skipped  make-at-once       make it once when two ask at a time
+skipped  concurrent-create  create a resource only once when two callers ensure it concurrently
                             no machines
 ";
-        assert_eq!(text, wanted);
-        let all = "`x` does not keep to the contract: 1 check ok, 1 failed, 1 skipped\n";
+        assert_eq!(text, expected);
+        let all = "`x` does not conform to the provider contract: 1 check ok, 1 failed, 1 skipped\n";
         assert_eq!(verdict_text("x", &outcomes), all);
-        assert!(verdict_text("x", &outcomes[..1]).starts_with("`x` keeps to the contract"));
+        assert!(verdict_text("x", &outcomes[..1]).starts_with("`x` conforms to the provider contract"));
     }
 }

@@ -5,20 +5,20 @@ use castrum_planner::plan::Plan;
 use castrum_planner::recover::{Confidence, Finding};
 use serde_json::{Value, json};
 
-use super::blocked::debt_lines;
+use super::blocked::failure_lines;
 use super::style::{Text, Tone, counted, paint, safe, wrap};
 use super::table::{Table, cell, toned};
 use super::{FORMAT_VERSION, Opts};
 
-/// How many debts are shown.
-const MOST: usize = 8;
+/// The maximum number of failures shown.
+const MAX_SHOWN: usize = 8;
 
-/// The findings, for people.
+/// Renders the discovered resources as text.
 pub fn findings_text(findings: &[Finding], opts: &Opts) -> String {
-    let mut table = Table::new(&["RESOURCE", "FOUND", "BY"]);
+    let mut table = Table::new(&["RESOURCE", "MATCH", "EVIDENCE"]);
     for finding in findings {
         let confidence = toned(tone(finding.confidence), finding.confidence.as_str());
-        table.row([cell(finding.resource.to_string()), confidence, cell(&finding.found)]);
+        table.row([cell(finding.resource.to_string()), confidence, cell(&finding.evidence)]);
     }
     let mut text = Text(table.render(opts));
     let ambiguous = |finding: &&Finding| finding.confidence == Confidence::Ambiguous;
@@ -26,8 +26,8 @@ pub fn findings_text(findings: &[Finding], opts: &Opts) -> String {
         text.heading(opts.color, "Ambiguous");
     }
     for finding in findings.iter().filter(ambiguous) {
-        let remedy = finding.remedy.as_deref().unwrap_or_default();
-        let line = format!("  ? {}: {}; {}", finding.resource, clean(&finding.found), clean(remedy));
+        let hint = finding.hint.as_deref().unwrap_or_default();
+        let line = format!("  ? {}: {}; {}", finding.resource, clean(&finding.evidence), clean(hint));
         text.line(&paint(opts.color, Tone::Bad, &wrap(&line, opts.width, 4)));
     }
     text.line("");
@@ -39,7 +39,7 @@ fn tone(confidence: Confidence) -> Tone {
     match confidence {
         Confidence::Certain => Tone::Good,
         Confidence::Likely | Confidence::Missing | Confidence::Surplus => Tone::Warn,
-        Confidence::Ambiguous | Confidence::Unseen => Tone::Bad,
+        Confidence::Ambiguous | Confidence::Unobserved => Tone::Bad,
     }
 }
 
@@ -50,7 +50,7 @@ fn summary(findings: &[Finding]) -> String {
         Confidence::Likely,
         Confidence::Ambiguous,
         Confidence::Missing,
-        Confidence::Unseen,
+        Confidence::Unobserved,
         Confidence::Surplus,
     ] {
         let count = findings.iter().filter(|finding| finding.confidence == confidence).count();
@@ -61,7 +61,7 @@ fn summary(findings: &[Finding]) -> String {
     format!("{}: {}.", counted(findings.len(), "resource"), parts.join(", "))
 }
 
-/// The findings, as data.
+/// Returns the discovered resources as JSON.
 pub fn findings_json(findings: &[Finding], keyring: bool) -> Value {
     safe(json!({
         "format_version": FORMAT_VERSION,
@@ -71,21 +71,22 @@ pub fn findings_json(findings: &[Finding], keyring: bool) -> Value {
     }))
 }
 
-/// How bringing the new keyring to the nodes ended, for people.
+/// Renders the result of distributing the new keyring to the nodes.
 pub fn recovered_text(plan: &Plan, blueprint: &str, done: bool, opts: &Opts) -> String {
     let mut text = Text::default();
-    if !plan.debt.is_empty() {
-        text.heading(opts.color, "Set aside");
-        debt_lines(&mut text, &plan.debt, MOST, opts);
+    if !plan.failures.is_empty() {
+        text.heading(opts.color, "Marked as failed");
+        failure_lines(&mut text, &plan.failures, MAX_SHOWN, opts);
     }
     let end = if done {
         format!(
-            "Every node holds to the new keyring. Keep a copy of it. `castrum apply {blueprint}` goes on as before. Components show \
-             certificates of the lost one still: `castrum keys rotate -f {blueprint}` within the next months, before those end."
+            "Every node now trusts the new keyring. Keep a copy of it. `castrum apply {blueprint}` works \
+             as before. Components still use certificates from the lost keyring: run `castrum keys rotate \
+             -f {blueprint}` within the next months, before they expire."
         )
     } else {
         format!(
-            "Some nodes still hold to the keyring that was lost; run `castrum recover {blueprint}` again for them."
+            "Some nodes still trust the lost keyring; run `castrum recover {blueprint}` again to update them."
         )
     };
     text.line(&wrap(&end, opts.width, 0));

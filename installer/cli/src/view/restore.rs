@@ -7,80 +7,84 @@ use castrum_engine::text::{clean, utc};
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_planner::backup::Backup;
 
-use super::backup::holds;
+use super::backup::contents_summary;
 use super::names::ranges;
 use super::style::duration;
 
-/// What is lost, what stops and for how long, and what goes on.
+/// Describes which data is lost, which services stop and for how long, and which keep running.
 pub fn restore_text(view: &RestorePreview<'_>, now: Timestamp) -> String {
-    let told = |about: &&Backup| {
+    let describe = |about: &&Backup| {
         let Backup { name, component, taken_at, .. } = about;
-        let (at, age, held) = (utc(*taken_at), duration(now.since(*taken_at)), clean(&holds(about)));
-        let goes = if view.lost == view.masters {
-            format!("  lost:    what was written to {component} since then\n")
-        } else if view.founded.contains(component) {
-            founded(component)
+        let (at, age, contents) =
+            (utc(*taken_at), duration(now.since(*taken_at)), clean(&contents_summary(about)));
+        let impact = if view.lost == view.masters {
+            format!("  lost:    data written to {component} since then\n")
+        } else if view.bootstrapped.contains(component) {
+            rebootstrap_impact(component)
         } else {
-            together(
+            in_place_impact(
                 component,
                 &ranges(view.masters.difference(&view.lost).map(NodeName::as_str), usize::MAX),
             )
         };
-        format!("`{}` takes {component} back by {age}, to {at} ({held}).\n{goes}\n", clean(name))
+        format!("`{}` rolls {component} back by {age}, to {at} ({contents}).\n{impact}\n", clean(name))
     };
-    view.backups.iter().map(told).collect::<String>() + &without(view) + &beside(view)
+    view.backups.iter().map(describe).collect::<String>() + &lost_masters_text(view) + &removals_text(view)
 }
 
-fn founded(component: &ComponentName) -> String {
+fn rebootstrap_impact(component: &ComponentName) -> String {
     format!(
-        "  lost:    what was made, changed or removed in {component} since then, and all labels of its nodes\n\
-         \x20 stops:   all that runs in {component}. It runs on until one master has founded {component} from the backup; then every\n\
-         \x20          other node stops what it runs, joins that master, and is given work again. That takes about a minute\n\
-         \x20 goes on: everything else, and whatever lies on the disks of nodes\n"
+        "  lost:    all changes made in {component} since then, and all its node labels\n  stops:   all \
+         workloads in {component}. They run until one master has bootstrapped {component} from the backup. \
+         Then every\n           other node stops its workloads, joins that master and is assigned work \
+         again. This takes about a minute\n  keeps:   all other components, and the data on the nodes' \
+         disks\n"
     )
 }
 
-fn together(component: &ComponentName, masters: &str) -> String {
+fn in_place_impact(component: &ComponentName, masters: &str) -> String {
     format!(
-        "  lost:    what was written to {component} since then; each master keeps a copy of what it held\n\
-         \x20 stops:   {component} on {masters}, all at once, for some seconds. What asks it meanwhile gets no answer\n\
-         \x20 goes on: everything else, with all that runs\n"
+        "  lost:    data written to {component} since then; each master keeps a copy of its previous \
+         data\n  stops:   {component} on {masters}, all at once, for a few seconds. Requests fail during \
+         that time\n  keeps:   all other components and all workloads\n"
     )
 }
 
-/// Who lays nothing down, since there is no machine to do so.
-fn without(view: &RestorePreview<'_>) -> String {
+/// Describes how the restore handles masters whose machines are lost.
+fn lost_masters_text(view: &RestorePreview<'_>) -> String {
     if view.lost.is_empty() {
         return String::new();
     }
     let lost = ranges(view.lost.iter().map(NodeName::as_str), usize::MAX);
     if view.lost != view.masters {
         return format!(
-            "No machine is left of {lost}: others are made when the rest is restored, and let in then.\n\n"
+            "The machines of {lost} are lost. Replacements are created and added after the restore.\n\n"
         );
     }
     let restored: BTreeSet<&ComponentName> = view.backups.iter().map(|backup| &backup.component).collect();
-    let anew = if view.founded.iter().any(|component| restored.contains(component)) {
+    let workload_note = if view.bootstrapped.iter().any(|component| restored.contains(component)) {
         ""
     } else {
-        "No backup of what ran on the nodes is named: it stops, and has to be deployed again.\n"
+        "No backup of the workloads was given: they will stop and must be deployed again.\n"
     };
-    format!("All masters are lost. New ones are made first, and every other node joins them.\n{anew}\n")
+    format!(
+        "All masters are lost. New masters are created first, and every other node joins them.\n{workload_note}\n"
+    )
 }
 
-/// What the blueprint leads to beside.
-fn beside(view: &RestorePreview<'_>) -> String {
+/// Describes the undeclared resources that the restore also removes.
+fn removals_text(view: &RestorePreview<'_>) -> String {
     if view.removed.is_empty() {
         return String::new();
     }
     let removed = ranges(view.removed.iter().map(String::as_str), usize::MAX);
-    format!("Not declared any more, and removed with all that their disks hold: {removed}.\n\n")
+    format!("No longer declared, and removed with all data on their disks: {removed}.\n\n")
 }
 
 #[cfg(test)]
 mod tests {
     use castrum_model::names::Digest;
-    use castrum_planner::backup::Content;
+    use castrum_planner::backup::SnapshotSummary;
 
     use super::*;
 
@@ -96,13 +100,13 @@ mod tests {
             taken_at: Timestamp(1_795_738_111_000),
             size: 1,
             sha256: Digest::of(b"x"),
-            content: Content::from(content.map(|(key, value)| (key.to_owned(), value.into()))),
+            content: SnapshotSummary::from(content.map(|(key, value)| (key.to_owned(), value.into()))),
             verified: true,
         }
     }
 
     #[test]
-    fn who_consents_knows_what_is_lost_what_stops_and_what_goes_on() {
+    fn restore_confirmation_lists_data_loss_and_downtime() {
         let (etcd, swarm) = (
             backup("etcd", [("hash", 1), ("revision", 7)]),
             backup("swarm", [("networks", 2), ("services", 4)]),
@@ -110,39 +114,38 @@ mod tests {
         let names = |names: &[&str]| names.iter().map(|name| name.parse().unwrap()).collect();
         let mut view = RestorePreview {
             backups: vec![&etcd, &swarm],
-            founded: ["swarm".parse().unwrap()].into(),
+            bootstrapped: ["swarm".parse().unwrap()].into(),
             masters: names(&["masters-1", "masters-2", "masters-3"]),
             lost: names(&["masters-3"]),
             removed: BTreeSet::new(),
         };
-        let told = |view: &RestorePreview<'_>| restore_text(view, Timestamp(1_795_748_911_000));
+        let text = |view: &RestorePreview<'_>| restore_text(view, Timestamp(1_795_748_911_000));
         assert_eq!(
-            told(&view),
+            text(&view),
             "\
-`etcd-20261127T000831Z` takes etcd back by 3h 00m, to 2026-11-27T00:08:31Z (revision 7).
-  lost:    what was written to etcd since then; each master keeps a copy of what it held
-  stops:   etcd on masters-1, masters-2, all at once, for some seconds. What asks it meanwhile gets no answer
-  goes on: everything else, with all that runs
+`etcd-20261127T000831Z` rolls etcd back by 3h 00m, to 2026-11-27T00:08:31Z (revision 7).
+  lost:    data written to etcd since then; each master keeps a copy of its previous data
+  stops:   etcd on masters-1, masters-2, all at once, for a few seconds. Requests fail during that time
+  keeps:   all other components and all workloads
 
-`swarm-20261127T000831Z` takes swarm back by 3h 00m, to 2026-11-27T00:08:31Z (networks 2, services 4).
-  lost:    what was made, changed or removed in swarm since then, and all labels of its nodes
-  stops:   all that runs in swarm. It runs on until one master has founded swarm from the backup; then every
-           other node stops what it runs, joins that master, and is given work again. That takes about a minute
-  goes on: everything else, and whatever lies on the disks of nodes
+`swarm-20261127T000831Z` rolls swarm back by 3h 00m, to 2026-11-27T00:08:31Z (networks 2, services 4).
+  lost:    all changes made in swarm since then, and all its node labels
+  stops:   all workloads in swarm. They run until one master has bootstrapped swarm from the backup. Then every
+           other node stops its workloads, joins that master and is assigned work again. This takes about a minute
+  keeps:   all other components, and the data on the nodes' disks
 
-No machine is left of masters-3: others are made when the rest is restored, and let in then.
+The machines of masters-3 are lost. Replacements are created and added after the restore.
 
 "
         );
         view.lost = view.masters.clone();
         view.backups.pop();
         view.removed = ["agents-4", "agents-5"].map(str::to_owned).into();
-        let all = told(&view);
-        let rest =
-            "Not declared any more, and removed with all that their disks hold: agents-4, agents-5.\n\n";
-        let told = all.strip_suffix(rest).expect("what goes beside is told last");
-        let last = "All masters are lost. New ones are made first, and every other node joins them.\n\
-                    No backup of what ran on the nodes is named: it stops, and has to be deployed again.\n\n";
-        assert!(told.ends_with(last), "{told}");
+        let all = text(&view);
+        let rest = "No longer declared, and removed with all data on their disks: agents-4, agents-5.\n\n";
+        let text = all.strip_suffix(rest).expect("removals are listed last");
+        let last = "All masters are lost. New masters are created first, and every other node joins them.\n\
+                    No backup of the workloads was given: they will stop and must be deployed again.\n\n";
+        assert!(text.ends_with(last), "{text}");
     }
 }

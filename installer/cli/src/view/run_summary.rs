@@ -1,38 +1,38 @@
 //! The summary at the end of a run: cluster health, duration, failures with hints, and next commands.
 
 use castrum_model::names::{ClusterName, NodeName};
-use castrum_planner::event::{Event, What};
-use castrum_planner::plan::{Area, Debt, FailureReason, Plan, StepReason};
+use castrum_planner::event::{Event, EventKind};
+use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepReason};
 
-use super::blocked::{debt_sentence, wait_lines};
-use super::health::{NodeFacts, nodes};
+use super::blocked::{failure_sentence, wait_lines};
+use super::health::{NodeSummary, nodes};
 use super::logs::log_sections;
 use super::names::ranges;
 use super::status::{components_table, nodes_table};
 use super::style::{Text, Tone, counted, paint, shell_word, wrap};
 use super::timeline::{Detail, bars, critical_lines, headline, timeline};
-use super::{Opts, World};
+use super::{ClusterView, Opts};
 
-/// How a run ended.
+/// The inputs of the end-of-run summary.
 #[derive(Debug, Clone, Copy)]
-pub struct Finish<'a> {
-    /// The cluster, as it was last seen.
-    pub world: World<'a>,
-    /// What happened in the run.
+pub struct RunSummary<'a> {
+    /// The last observed state of the cluster.
+    pub world: ClusterView<'a>,
+    /// The run's events.
     pub events: &'a [Event],
-    /// The path of the blueprint, as the user writes it.
+    /// The blueprint path as the user typed it.
     pub blueprint: &'a str,
     /// The exit code.
     pub code: u8,
 }
 
-/// The blueprint that commands take if they are told of none.
-const USUAL: &str = "cluster.yaml";
-/// How many debts are shown with what helps.
-const MOST: usize = 8;
+/// The blueprint path that commands use by default.
+const DEFAULT_BLUEPRINT: &str = "cluster.yaml";
+/// The maximum number of failures shown with their hints.
+const MAX_SHOWN: usize = 8;
 
-/// The end of an apply, for people.
-pub fn finish_text(finish: &Finish<'_>, opts: &Opts) -> String {
+/// Renders the summary at the end of an `apply`.
+pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     let world = &finish.world;
     let all = nodes(world, opts.now);
     let mut text = Text::default();
@@ -47,15 +47,15 @@ pub fn finish_text(finish: &Finish<'_>, opts: &Opts) -> String {
         text.line("");
         text.0.push_str(&critical_lines(&timeline, opts));
     }
-    debts(&mut text, &world.plan.debt, Some(finish.blueprint), opts);
-    recalls(&mut text, finish.events, opts);
-    let waiting: Vec<_> = world.plan.blocked.iter().filter(|blocked| !blocked.by_debt).cloned().collect();
+    failure_section(&mut text, &world.plan.failures, Some(finish.blueprint), opts);
+    batch_rollback_line(&mut text, finish.events, opts);
+    let waiting: Vec<_> = world.plan.blocked.iter().filter(|blocked| !blocked.stalled).cloned().collect();
     if !waiting.is_empty() {
         text.heading(opts.color, "Still waiting");
-        wait_lines(&mut text, &waiting, MOST, opts);
+        wait_lines(&mut text, &waiting, MAX_SHOWN, opts);
     }
     log_sections(&mut text, world, &world.plan.blocked, opts);
-    text.heading(opts.color, "What next");
+    text.heading(opts.color, "Next steps");
     let next = next(finish, &all);
     let longest = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
     for (command, purpose) in next {
@@ -65,7 +65,7 @@ pub fn finish_text(finish: &Finish<'_>, opts: &Opts) -> String {
     text.0
 }
 
-fn verdict(text: &mut Text, world: &World<'_>, code: u8, opts: &Opts) {
+fn verdict(text: &mut Text, world: &ClusterView<'_>, code: u8, opts: &Opts) {
     let tone = if code == 0 { Tone::Good } else { Tone::Bad };
     let ended =
         format!("Cluster {} ({}): {}.", world.desired.name, world.desired.cluster, exit_meaning(code));
@@ -74,79 +74,80 @@ fn verdict(text: &mut Text, world: &World<'_>, code: u8, opts: &Opts) {
     text.line(&paint(opts.color, tone, &wrap(&ended, opts.width, 2)));
 }
 
-fn debts(text: &mut Text, debt: &[Debt], blueprint: Option<&str>, opts: &Opts) {
-    if debt.is_empty() {
+fn failure_section(text: &mut Text, failures: &[PlanFailure], blueprint: Option<&str>, opts: &Opts) {
+    if failures.is_empty() {
         return;
     }
-    text.heading(opts.color, "Set aside");
-    for one in debt.iter().take(opts.limit(MOST)) {
-        let line = wrap(&format!("  ! {}", debt_sentence(one, opts)), opts.width, 4);
+    text.heading(opts.color, "Marked as failed");
+    for one in failures.iter().take(opts.limit(MAX_SHOWN)) {
+        let line = wrap(&format!("  ! {}", failure_sentence(one, opts)), opts.width, 4);
         text.line(&paint(opts.color, Tone::Bad, &line));
         text.line(&wrap(&format!("    hint: {}", hint(one, blueprint)), opts.width, 10));
     }
-    if debt.len() > opts.limit(MOST) {
-        text.line(&format!("  ! and {} more", debt.len() - MOST));
+    if failures.len() > opts.limit(MAX_SHOWN) {
+        text.line(&format!("  ! and {} more", failures.len() - MAX_SHOWN));
     }
 }
 
-/// Who was well with a change, and was told to go back from it.
-fn recalls(text: &mut Text, events: &[Event], opts: &Opts) {
-    let recalled = events.iter().filter_map(|event| match &event.what {
-        What::StepStarted { id, reason: StepReason::BatchRollback { .. } } => id.node(),
+/// Lists the healthy nodes that were rolled back with their batch.
+fn batch_rollback_line(text: &mut Text, events: &[Event], opts: &Opts) {
+    let rolled_back = events.iter().filter_map(|event| match &event.kind {
+        EventKind::StepStarted { id, reason: StepReason::BatchRollback { .. } } => id.node(),
         _ => None,
     });
-    let recalled: Vec<NodeName> = recalled.collect();
-    if !recalled.is_empty() {
+    let rolled_back: Vec<NodeName> = rolled_back.collect();
+    if !rolled_back.is_empty() {
         let line = format!(
-            "  of the same batch, and told to go back as well: {}",
-            ranges(recalled.iter().map(NodeName::as_str), opts.limit(MOST))
+            "  also rolled back, as part of the same batch: {}",
+            ranges(rolled_back.iter().map(NodeName::as_str), opts.limit(MAX_SHOWN))
         );
         text.line(&wrap(&line, opts.width, 4));
     }
 }
 
-/// What helps against a debt.
-fn hint(debt: &Debt, blueprint: Option<&str>) -> String {
+/// Returns the suggested fix for a failure.
+fn hint(failure: &PlanFailure, blueprint: Option<&str>) -> String {
     let option = blueprint.map_or(String::new(), option);
-    let Some(node) = debt.subject.node() else {
-        return match debt.area {
-            Area::Infrastructure => {
-                "see to what the place says above, then run the same command again".to_owned()
+    let Some(node) = failure.subject.node() else {
+        return match failure.area {
+            FailureArea::Infrastructure => {
+                "fix the provider error above, then run the same command again".to_owned()
             }
-            Area::Safety => {
-                "see to it at its place or in the blueprint, then run the same command again".to_owned()
+            FailureArea::Safety => {
+                "fix the resource at the provider or in the blueprint, then run the same command again"
+                    .to_owned()
             }
-            Area::Preflight | Area::Boot | Area::Health | Area::Platform => {
-                "see to what is said above, then run the same command again".to_owned()
+            FailureArea::Preflight | FailureArea::Boot | FailureArea::Health | FailureArea::Platform => {
+                "fix the error above, then run the same command again".to_owned()
             }
         };
     };
     if blueprint.is_none() {
-        return format!("see to what the place says of {node}, then destroy again");
+        return format!("fix the provider error for {node}, then run `destroy` again");
     }
-    if debt.reason == FailureReason::MachinePaused {
-        return format!("let the machine of {node} go on, then apply again");
+    if failure.reason == FailureReason::MachinePaused {
+        return format!("resume the machine of {node}, then apply again");
     }
-    match debt.area {
-        Area::Safety => format!("see to {node} at its place or in the blueprint, then apply again"),
-        Area::Preflight => {
-            format!("all that it lacks: `castrum preflight {node}{option}`; mend it, then apply again")
+    match failure.area {
+        FailureArea::Safety => format!("fix {node} at the provider or in the blueprint, then apply again"),
+        FailureArea::Preflight => {
+            format!("list the failed checks with `castrum preflight {node}{option}`, fix them, then apply again")
         }
-        Area::Infrastructure => format!("see to what the place says of {node}, then apply again"),
-        Area::Health if matches!(debt.reason, FailureReason::RolledBack { .. }) => format!(
-            "what {node} runs is healthy; mend the change, or try the same again with `castrum apply --retry`"
+        FailureArea::Infrastructure => format!("fix the provider error for {node}, then apply again"),
+        FailureArea::Health if matches!(failure.reason, FailureReason::RolledBack { .. }) => format!(
+            "{node} is healthy on its previous release; fix the change, or retry it with `castrum apply --retry`"
         ),
-        Area::Health => format!(
-            "what is changed waits for that: see to it, with `castrum node ssh {node}{option}`; then apply again"
+        FailureArea::Health => format!(
+            "the rollout waits for this node: investigate with `castrum node ssh {node}{option}`, then apply again"
         ),
-        Area::Boot => format!("look at it with `castrum node ssh {node}{option}`; then apply again"),
-        Area::Platform if matches!(debt.reason, FailureReason::AgentRolledBack { .. }) => {
-            "it goes on with the agent that it had; put another `castrum-agent` beside `castrum`, then apply again"
+        FailureArea::Boot => format!("investigate with `castrum node ssh {node}{option}`, then apply again"),
+        FailureArea::Platform if matches!(failure.reason, FailureReason::AgentRolledBack { .. }) => {
+            "the node keeps its previous agent; put a working `castrum-agent` next to `castrum`, then apply again"
                 .to_owned()
         }
-        Area::Platform => {
+        FailureArea::Platform => {
             let component =
-                debt.subject.component().map(|component| format!(" {component}"));
+                failure.subject.component().map(|component| format!(" {component}"));
             format!(
                 "read `castrum node logs {node}{}{option}`; then apply again",
                 component.unwrap_or_default()
@@ -155,58 +156,58 @@ fn hint(debt: &Debt, blueprint: Option<&str>) -> String {
     }
 }
 
-/// The blueprint as an option, for commands whose own arguments come first.
+/// Formats the blueprint path as a `-f` option, or as nothing if it is the default.
 fn option(blueprint: &str) -> String {
-    if blueprint == USUAL { String::new() } else { format!(" -f {}", shell_word(blueprint)) }
+    if blueprint == DEFAULT_BLUEPRINT { String::new() } else { format!(" -f {}", shell_word(blueprint)) }
 }
 
-/// The blueprint as an argument.
+/// Formats the blueprint path as a positional argument, or as nothing if it is the default.
 fn argument(blueprint: &str) -> String {
-    if blueprint == USUAL { String::new() } else { format!(" {}", shell_word(blueprint)) }
+    if blueprint == DEFAULT_BLUEPRINT { String::new() } else { format!(" {}", shell_word(blueprint)) }
 }
 
-fn next(finish: &Finish<'_>, all: &[NodeFacts<'_>]) -> Vec<(String, &'static str)> {
+fn next(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(String, &'static str)> {
     let (argument, option) = (argument(finish.blueprint), option(finish.blueprint));
     let mut next = Vec::new();
-    let ill = all.iter().find(|facts| !facts.is_healthy());
+    let unhealthy = all.iter().find(|facts| !facts.is_healthy());
     if finish.code != 0 {
-        if let Some(facts) = ill {
+        if let Some(facts) = unhealthy {
             next.push((
                 format!("castrum status{argument} --node {}", facts.name),
-                "every check of a node that is not healthy",
+                "show the checks of an unhealthy node",
             ));
-            next.push((format!("castrum node logs {}{option}", facts.name), "what it says"));
+            next.push((format!("castrum node logs {}{option}", facts.name), "show its logs"));
         }
-        next.push((format!("castrum apply{argument}"), "go on from here; nothing is made twice"));
+        next.push((format!("castrum apply{argument}"), "resume; completed steps are not repeated"));
     }
-    next.push((format!("castrum status{argument}"), "how the cluster is"));
+    next.push((format!("castrum status{argument}"), "show the cluster's status"));
     if finish.code == 0 {
         if let Some(facts) = all.first() {
             next.push((format!("castrum node ssh {}{option}", facts.name), "log in to a node"));
         }
-        next.push((format!("castrum get checks{option}"), "every check of every node"));
-        next.push((format!("castrum timeline{argument} --svg boot.svg"), "the time line as a picture"));
+        next.push((format!("castrum get checks{option}"), "list all health checks"));
+        next.push((format!("castrum timeline{argument} --svg boot.svg"), "draw the timeline as SVG"));
     }
-    next.push((format!("castrum destroy{argument}"), "remove all of it"));
+    next.push((format!("castrum destroy{argument}"), "delete the cluster"));
     next
 }
 
-/// The end of a destroy, for people.
+/// Renders the summary at the end of a `destroy`.
 pub fn destroyed_text(plan: &Plan, cluster: &ClusterName, code: u8, opts: &Opts) -> String {
     let mut text = Text::default();
-    debts(&mut text, &plan.debt, None, opts);
+    failure_section(&mut text, &plan.failures, None, opts);
     if !plan.blocked.is_empty() {
         text.heading(opts.color, "Not removed yet");
-        wait_lines(&mut text, &plan.blocked, MOST, opts);
+        wait_lines(&mut text, &plan.blocked, MAX_SHOWN, opts);
     }
     if !text.0.is_empty() {
         text.line("");
     }
-    let left = plan.steps.len() + plan.debt.len() + plan.blocked.len();
+    let left = plan.steps.len() + plan.failures.len() + plan.blocked.len();
     let (tone, word) = if code == 0 {
-        (Tone::Good, format!("Cluster {cluster}: everything of it is removed."))
+        (Tone::Good, format!("Cluster {cluster}: all resources are deleted."))
     } else {
-        let left = if left > 0 { format!("; {} left", counted(left, "thing")) } else { String::new() };
+        let left = if left > 0 { format!("; {} left", counted(left, "item")) } else { String::new() };
         (Tone::Bad, format!("Cluster {cluster}: {}{left}. Exit code {code}.", exit_meaning(code)))
     };
     text.line(&paint(opts.color, tone, &wrap(&word, opts.width, 2)));
@@ -217,21 +218,21 @@ pub fn destroyed_text(plan: &Plan, cluster: &ClusterName, code: u8, opts: &Opts)
 pub fn exit_meaning(code: u8) -> &'static str {
     match code {
         0 => "done, and everything is healthy",
-        1 => "something failed",
-        2 => "it worked, and there are differences",
+        1 => "the command failed",
+        2 => "the command succeeded and found differences",
         10 => "the blueprint is not valid",
-        11 => "a preflight check, a permission or a quota stands against it",
-        12 => "somebody else holds the lock",
-        13 => "the plan is stale, or the world changed under it",
-        20 => "the infrastructure could not be made",
+        11 => "blocked by a preflight check, a permission or a quota",
+        12 => "another command holds the lock",
+        13 => "the plan is stale, or the cluster has changed",
+        20 => "failed to create the infrastructure",
         21 => "machines did not boot or join",
         22 => "the platform did not come up",
-        23 => "a health gate did not open",
-        24 => "a safety guard refused it",
-        30 => "it goes, and something is set aside or unconfirmed",
-        40 => "it took too long",
+        23 => "a health check did not pass",
+        24 => "refused by a safety check",
+        30 => "running, but some work has failed or is unconfirmed",
+        40 => "timed out",
         64 => "the command line is not valid",
-        130 => "it was interrupted",
+        130 => "interrupted",
         _ => "an unknown code",
     }
 }

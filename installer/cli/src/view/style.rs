@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr as _;
 
-/// How a piece of text is meant; without colour the text alone says it.
+/// The style of a piece of text. The text must also be clear without colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tone {
     Plain,
@@ -22,7 +22,7 @@ pub(crate) enum Tone {
     Bold,
 }
 
-/// `text` in its tone.
+/// Wraps `text` in the ANSI colour of `tone` if `color` is set.
 pub(crate) fn paint(color: bool, tone: Tone, text: &str) -> String {
     let code = match tone {
         _ if !color || text.is_empty() => return text.to_owned(),
@@ -67,7 +67,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 /// `text` in lines of at most `width` columns; all but the first begin with `indent` spaces.
 /// A word that is longer than a line overflows it.
 pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
-    let room = width.max(indent + 20);
+    let max_width = width.max(indent + 20);
     if width == 0 || text.width() <= width {
         return text.to_owned();
     }
@@ -76,7 +76,7 @@ pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
     let (mut out, mut used) = (" ".repeat(lead), lead);
     for (at, word) in words(trimmed).enumerate() {
         let size = word.width();
-        if at > 0 && used + 1 + size > room {
+        if at > 0 && used + 1 + size > max_width {
             out.truncate(out.trim_end().len());
             out.push('\n');
             out.push_str(&" ".repeat(indent));
@@ -91,7 +91,7 @@ pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
     out
 }
 
-/// A length of time for people: `0.4s`, `12s`, `1m 23s`, `2h 05m`, `3d 4h`.
+/// Formats a duration: `0.4s`, `12s`, `1m 23s`, `2h 05m`, `3d 4h`.
 pub fn duration(ms: u64) -> String {
     let seconds = ms / 1000;
     match seconds {
@@ -103,13 +103,14 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// How long ago something was, in whole seconds; nothing if it is not known.
+/// Formats the time since `since` in whole seconds. Returns `None` for the zero timestamp, which means
+/// unknown.
 pub(crate) fn age(since: Timestamp, now: Timestamp) -> Option<String> {
     let ms = now.since(since);
     (since != Timestamp(0)).then(|| if ms < 10_000 { format!("{}s", ms / 1000) } else { duration(ms) })
 }
 
-/// A size for people: `512 B`, `1.4 MiB`.
+/// Formats a size: `512 B`, `1.4 MiB`.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if count < 1024 {
@@ -133,7 +134,7 @@ pub(crate) fn counted(count: usize, one: &str) -> String {
     }
 }
 
-/// A word as a shell would need it.
+/// Quotes `word` for the shell if necessary.
 pub(crate) fn shell_word(word: &str) -> String {
     let plain = |char: char| char.is_ascii_alphanumeric() || "-_./:@%+=,".contains(char);
     if !word.is_empty() && word.chars().all(plain) {
@@ -143,7 +144,7 @@ pub(crate) fn shell_word(word: &str) -> String {
     }
 }
 
-/// A value with every text cleaned, so that it is safe however it is written out.
+/// Removes terminal control characters from every key and string in `value`.
 pub(crate) fn safe(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(clean(&text)),
@@ -157,21 +158,21 @@ pub(crate) fn safe(value: Value) -> Value {
     }
 }
 
-/// JSON for people and programs, indented. No character in it is obeyed by a terminal.
+/// Serializes indented JSON with terminal control characters escaped.
 pub fn json_text(value: &Value) -> String {
     let mut text = escaped(&serde_json::to_string_pretty(value).unwrap_or_default());
     text.push('\n');
     text
 }
 
-/// JSON on one line. No character in it is obeyed by a terminal.
+/// Serializes single-line JSON with terminal control characters escaped.
 pub fn json_line(value: &impl Serialize) -> String {
     let mut text = escaped(&serde_json::to_string(value).unwrap_or_default());
     text.push('\n');
     text
 }
 
-/// In JSON such characters stand in strings only, so that their escape means the same.
+/// Escapes terminal control characters. In JSON they occur only inside strings, so the value is unchanged.
 fn escaped(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for char in json.chars() {
@@ -186,12 +187,12 @@ fn escaped(json: &str) -> String {
     out
 }
 
-/// YAML. No character in it is obeyed by a terminal.
+/// Serializes YAML without terminal control characters.
 pub fn yaml(value: &Value) -> String {
     serde_saphyr::to_string(&safe(value.clone())).unwrap_or_else(|_| json_text(value))
 }
 
-/// Text that grows line by line.
+/// A line-oriented text buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Text(pub(crate) String);
 
@@ -202,7 +203,7 @@ impl Text {
         self.0.push('\n');
     }
 
-    /// Adds a heading, with an empty line before it unless it is the first thing said.
+    /// Adds a heading, preceded by an empty line unless the buffer is empty.
     pub(crate) fn heading(&mut self, color: bool, text: &str) {
         if !self.0.is_empty() {
             self.0.push('\n');

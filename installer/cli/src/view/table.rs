@@ -8,31 +8,31 @@ use comfy_table::{ColumnConstraint, presets};
 use super::Opts;
 use super::style::{Tone, paint};
 
-/// One field of a table.
+/// A table cell.
 #[derive(Debug, Clone)]
 pub(crate) struct Cell {
     text: String,
     tone: Tone,
 }
 
-/// A plain field.
+/// Creates an unstyled cell.
 pub(crate) fn cell(text: impl AsRef<str>) -> Cell {
     toned(Tone::Plain, text)
 }
 
-/// A field with a tone.
+/// Creates a styled cell.
 pub(crate) fn toned(tone: Tone, text: impl AsRef<str>) -> Cell {
     let text = clean(text.as_ref());
     Cell { text: if text.is_empty() { "-".to_owned() } else { text }, tone }
 }
 
-/// Rows under headings.
+/// A table with a header row.
 #[derive(Debug)]
 pub(crate) struct Table {
     heads: Vec<&'static str>,
     rows: Vec<Vec<Cell>>,
-    /// Columns that are left out, in this order, where there is no room to read all of them.
-    spare: Vec<&'static str>,
+    /// The columns to drop, in this order, if the terminal is too narrow.
+    optional_columns: Vec<&'static str>,
 }
 
 /// The space between two columns.
@@ -40,12 +40,12 @@ const GAP: u16 = 2;
 
 impl Table {
     pub(crate) fn new(heads: &[&'static str]) -> Self {
-        Self { heads: heads.to_vec(), rows: Vec::new(), spare: Vec::new() }
+        Self { heads: heads.to_vec(), rows: Vec::new(), optional_columns: Vec::new() }
     }
 
-    /// Names columns that can be left out, the first of them first.
-    pub(crate) fn spare(mut self, heads: &[&'static str]) -> Self {
-        self.spare = heads.to_vec();
+    /// Sets the columns that may be dropped, in the order of dropping.
+    pub(crate) fn optional_columns(mut self, heads: &[&'static str]) -> Self {
+        self.optional_columns = heads.to_vec();
         self
     }
 
@@ -64,7 +64,7 @@ impl Table {
         table.load_style(presets::NOTHING).add_rows(rows().map(|row| row.iter().map(|cell| &cell.text)));
         let widths = table.column_max_content_widths();
         let mut shown: Vec<usize> = (0..self.heads.len()).collect();
-        for head in &self.spare {
+        for head in &self.optional_columns {
             if opts.width > 0 && needed_width(&widths, &shown) > opts.width {
                 shown.retain(|at| self.heads[*at] != *head);
             }

@@ -1,6 +1,6 @@
 //! `castrum timeline`: the duration of each activity in a run, and the critical path.
 //!
-//! A run that was killed has no end: what was under way then is shown as open up to the last thing that was heard.
+//! A killed run has no end event. Its unfinished activities are shown as open until the last recorded event.
 
 mod critical_path;
 mod spans;
@@ -21,23 +21,23 @@ pub use svg::timeline_svg;
 pub use text::timeline_text;
 pub(super) use text::{Detail, bars, critical_lines, headline};
 
-/// One run, as time goes by.
+/// The activities of one run over time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeline {
     pub(super) run: String,
     pub(super) verb: String,
     pub(super) started: Timestamp,
-    /// The end of the run, or the last that was heard of one that was killed.
+    /// The end of the run, or the time of the last event if it was killed.
     pub(super) ended: Timestamp,
-    /// The exit code; `None` if the run was killed or still goes on.
+    /// The exit code. `None` if the run was killed or is still running.
     pub(super) code: Option<u8>,
-    /// What belongs to no node first, then every node.
+    /// The cluster-wide lane, followed by one lane per node.
     pub(super) lanes: Vec<Lane>,
-    /// The chain that decided the end, in order.
+    /// The critical path, in chronological order.
     pub(super) critical: Vec<Link>,
 }
 
-/// What happened to one node, or to the cluster as a whole.
+/// The activities of one node, or of the cluster as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Lane {
     /// The node; empty for the cluster.
@@ -45,7 +45,7 @@ pub(super) struct Lane {
     pub(super) spans: Vec<Span>,
 }
 
-/// Something that took time.
+/// One timed activity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) kind: Kind,
@@ -54,17 +54,17 @@ pub(super) struct Span {
     pub(super) step: Option<StepId>,
     pub(super) start: Timestamp,
     pub(super) end: Timestamp,
-    pub(super) close: Close,
-    /// The phases of a component, each with its beginning.
+    pub(super) outcome: SpanOutcome,
+    /// The phases of a component, each with its start time.
     pub(super) phases: Vec<(Phase, Timestamp)>,
 }
 
-/// What kind of thing took time.
+/// The kind of a timed activity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// The machine was made.
+    /// The creation of a machine.
     Machine,
-    /// The machine came up, until its agent was heard.
+    /// The boot of a machine, until its agent's first heartbeat.
     Boot,
     /// Another step.
     Step,
@@ -83,16 +83,16 @@ impl Kind {
     }
 }
 
-/// How something ended.
+/// The outcome of a span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Close {
+pub(super) enum SpanOutcome {
     Done,
     Failed,
-    /// It had not ended when the run did.
+    /// The span was unfinished when the run ended.
     Open,
 }
 
-impl Close {
+impl SpanOutcome {
     fn as_str(self) -> &'static str {
         match self {
             Self::Done => "done",
@@ -102,12 +102,12 @@ impl Close {
     }
 }
 
-/// One thing of the chain that decided the end.
+/// One span on the critical path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Link {
     pub(super) lane: usize,
     pub(super) span: usize,
-    /// How long nothing of the chain was under way before it, in milliseconds.
+    /// The idle time on the critical path before this span, in milliseconds.
     pub(super) idle: u64,
 }
 
@@ -140,29 +140,31 @@ impl Lane {
         all
     }
 
-    /// From the first to the last of the spans of a kind, if there are any; the end is open if one of them is.
+    /// Returns the overall start and end of the spans of a kind, and whether any of them is unfinished or
+    /// failed.
     pub(super) fn extent(&self, kind: Kind) -> Option<(Timestamp, Timestamp, bool)> {
         let spans = || self.spans.iter().filter(|span| span.kind == kind);
         let start = spans().map(|span| span.start).min()?;
         let end = spans().map(|span| span.end).max()?;
-        Some((start, end, spans().any(|span| span.close == Close::Open || self.failed(span))))
+        Some((start, end, spans().any(|span| span.outcome == SpanOutcome::Open || self.failed(span))))
     }
 
-    /// Whether a span failed, and what it was for did not succeed after that either.
+    /// Whether a span failed and no later retry succeeded.
     pub(super) fn failed(&self, span: &Span) -> bool {
         let same_purpose = |later: &Span| match (&span.step, &later.step) {
             (Some(StepId::Publish { .. }), Some(StepId::Publish { .. })) => true,
             (None, None) => span.label == later.label,
             (step, other) => step == other,
         };
-        let overcome =
-            |later: &Span| later.close == Close::Done && later.start >= span.end && same_purpose(later);
-        span.close == Close::Failed && !self.spans.iter().any(overcome)
+        let overcome = |later: &Span| {
+            later.outcome == SpanOutcome::Done && later.start >= span.end && same_purpose(later)
+        };
+        span.outcome == SpanOutcome::Failed && !self.spans.iter().any(overcome)
     }
 
-    /// Whether something did not end well.
-    pub(super) fn is_bad(&self) -> bool {
-        self.spans.iter().any(|span| span.close == Close::Open || self.failed(span))
+    /// Whether any span is unfinished or failed.
+    pub(super) fn has_problem(&self) -> bool {
+        self.spans.iter().any(|span| span.outcome == SpanOutcome::Open || self.failed(span))
     }
 }
 
@@ -172,14 +174,15 @@ impl Span {
     }
 }
 
-/// The time line of the events of one run; `None` if there are none. The stack tells what a component waited for.
+/// Builds the timeline of one run, or `None` if there are no events. The stack supplies the component
+/// dependencies.
 pub fn timeline(events: &[Event], stack: Option<&Stack>) -> Option<Timeline> {
     let mut timeline = spans::read(events)?;
     timeline.critical = critical_path::chain(&timeline, stack);
     Some(timeline)
 }
 
-/// A time line, as data. Times are milliseconds from the beginning of the run.
+/// Returns a timeline as JSON. Times are milliseconds since the start of the run.
 pub fn timeline_json(timeline: &Timeline) -> Value {
     let span = |span: &Span| {
         let phases = span
@@ -191,7 +194,7 @@ pub fn timeline_json(timeline: &Timeline) -> Value {
             "label": span.label,
             "start_ms": span.start.since(timeline.started),
             "end_ms": span.end.since(timeline.started),
-            "state": span.close.as_str(),
+            "state": span.outcome.as_str(),
             "phases": phases.collect::<Vec<_>>(),
         })
     };
@@ -202,13 +205,13 @@ pub fn timeline_json(timeline: &Timeline) -> Value {
     let link = |link: &Link| {
         let (lane, span) = timeline.span(link);
         let node = if lane.name.is_empty() { None } else { Some(&lane.name) };
-        json!({ "node": node, "kind": span.kind.as_str(), "label": span.label, "idle_ms": link.idle, "took_ms": span.length() })
+        json!({ "node": node, "kind": span.kind.as_str(), "label": span.label, "idle_ms": link.idle, "duration_ms": span.length() })
     };
     safe(json!({
         "format_version": FORMAT_VERSION,
         "kind": "timeline",
         "run": timeline.run,
-        "verb": timeline.verb,
+        "command": timeline.verb,
         "started": timeline.started,
         "total_ms": timeline.total(),
         "finished": timeline.code.is_some(),

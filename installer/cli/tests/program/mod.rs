@@ -1,16 +1,17 @@
-//! The real program, run in a folder of its own with nothing of this machine's settings.
+//! Runs the real `castrum` binary in a test directory with a clean environment.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-/// Runs `castrum` with these words and waits for its end. One that goes on and on ends with 124, and what it said until then.
-pub fn castrum(folder: &Path, words: &[&str]) -> Output {
+/// Runs `castrum` with `args` and waits for it. After 300 s, kills it and returns exit code 124 with the
+/// output so far.
+pub fn castrum(dir: &Path, args: &[&str]) -> Output {
     Command::new("timeout")
         .args(["300", env!("CARGO_BIN_EXE_castrum")])
-        .args(words)
-        .current_dir(folder)
+        .args(args)
+        .current_dir(dir)
         .env_clear()
-        .env("HOME", folder)
+        .env("HOME", dir)
         .env("PATH", "/usr/bin:/bin")
         .stdin(Stdio::null())
         .output()

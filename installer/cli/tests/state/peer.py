@@ -1,15 +1,19 @@
-"""S3 for tests: moto behind a gate. Prints its port, and ends when its standard input does.
+"""An S3 emulator for tests: moto behind a fault-injecting proxy. Prints its port, and exits when stdin closes.
 
-moto looks at a condition and then writes; between the two another request may come. S3 does both at once, so the gate lets
-one request through at a time. It can also be told to fail in the ways that networks do, under paths that begin with `/-/`:
+moto's conditional writes are not atomic as S3's are, so the proxy forwards one request at a time.
+Tests inject faults through paths under `/-/`:
 
-  rule?do=WHAT&method=M&part=P&skip=N&times=T   for T requests (all: 0) after the first N that match
-      before    keep the request back until `open`      after   carry it out, and keep the answer back until `open`
-      lose      carry it out, and answer 500            fail    answer 503
-      careless  forget its conditions
-    with &new=FIELD only those match whose JSON has something there that none before had
-  open    let go of whatever is kept back               waiting  how many are
-  clear   forget all rules                              dump    everything that is stored
+  rule?do=ACTION&method=M&part=P&skip=N&times=T   applies to T matching requests (0: all) after the first N
+      before    block the request until `open`
+      after     execute the request, and block the response until `open`
+      lose      execute the request, and return 500
+      fail      return 503
+      unconditional  ignore the request's preconditions
+    With &new=FIELD, a request matches only if that JSON field has a value that no earlier request had.
+  open     release all blocked requests
+  waiting  return the number of blocked requests
+  clear    delete all rules
+  dump     return all stored objects
 """
 
 import io
@@ -28,11 +32,11 @@ from werkzeug.wsgi import get_input_stream
 BUCKET = "clusters"
 
 
-class Gate:
+class Proxy:
     def __init__(self):
         self.moto = DomainDispatcherApplication(create_backend_app)
-        self.one = threading.Lock()
-        self.rules, self.held, self.gate = [], 0, threading.Event()
+        self.moto_lock = threading.Lock()
+        self.rules, self.blocked, self.released = [], 0, threading.Event()
 
     def __call__(self, environ, start_response):
         path = environ["PATH_INFO"]
@@ -41,41 +45,41 @@ class Gate:
             body = json.dumps(getattr(self, path[3:])(**query)).encode()
             start_response("200 OK", [("Content-Length", str(len(body)))])
             return [body]
-        sent = get_input_stream(environ).read()
-        environ["wsgi.input"] = io.BytesIO(sent)
-        what = self.match(environ["REQUEST_METHOD"], path, sent)
-        if what == "fail":
+        request_body = get_input_stream(environ).read()
+        environ["wsgi.input"] = io.BytesIO(request_body)
+        action = self.match(environ["REQUEST_METHOD"], path, request_body)
+        if action == "fail":
             start_response("503 Slow Down", [("Content-Length", "0")])
             return []
-        if what == "careless":
+        if action == "unconditional":
             environ.pop("HTTP_IF_MATCH", None)
             environ.pop("HTTP_IF_NONE_MATCH", None)
-        if what == "before":
-            self.keep_back()
-        status, headers, body = self.carry_out(environ)
-        if what == "after":
-            self.keep_back()
-        if what == "lose":
+        if action == "before":
+            self.block()
+        status, headers, body = self.forward(environ)
+        if action == "after":
+            self.block()
+        if action == "lose":
             status, headers, body = "500 Lost", [("Content-Length", "0")], []
         start_response(status, headers)
         return body
 
-    def carry_out(self, environ):
-        answer = {}
+    def forward(self, environ):
+        response = {}
 
         def begin(status, headers, _exc_info=None):
-            answer["head"] = (status, headers)
+            response["head"] = (status, headers)
 
-        with self.one:
+        with self.moto_lock:
             body = list(self.moto(environ, begin))
-        return *answer["head"], body
+        return *response["head"], body
 
-    def match(self, method, path, sent):
+    def match(self, method, path, request_body):
         for rule in self.rules:
             if method != rule["method"] or rule["part"] not in path:
                 continue
             if rule["new"]:
-                value = json.loads(sent).get(rule["new"])
+                value = json.loads(request_body).get(rule["new"])
                 if value in rule["had"]:
                     continue
                 rule["had"].append(value)
@@ -85,22 +89,22 @@ class Gate:
                 return rule["do"]
         return None
 
-    def keep_back(self):
-        gate = self.gate
-        self.held += 1
-        gate.wait()
-        self.held -= 1
+    def block(self):
+        released = self.released
+        self.blocked += 1
+        released.wait()
+        self.blocked -= 1
 
     def rule(self, do, part, method="PUT", skip="0", times="1", new=None):
         rule = {"do": do, "method": method, "part": part, "skip": int(skip), "times": int(times), "seen": 0}
         self.rules.append(rule | {"new": new, "had": [None]})
 
     def open(self):
-        self.gate.set()
-        self.gate = threading.Event()
+        self.released.set()
+        self.released = threading.Event()
 
     def waiting(self):
-        return self.held
+        return self.blocked
 
     def clear(self):
         self.rules = []
@@ -110,9 +114,9 @@ class Gate:
         return {name: key.value.decode("latin-1") for name, key in keys.items()}
 
 
-server = make_server("127.0.0.1", 0, Gate(), threaded=True)
+server = make_server("127.0.0.1", 0, Proxy(), threaded=True)
 s3_backends[DEFAULT_ACCOUNT_ID]["aws"].create_bucket(BUCKET, "us-east-1")
-# moto loads a service when it is first asked, which takes a busy machine longer than a client waits.
+# Warm up moto. It loads a service on first use, which can exceed the client's timeout on a busy machine.
 Client(server.app).get(f"/{BUCKET}?list-type=2", base_url="http://s3.amazonaws.com")
 threading.Thread(target=server.serve_forever, daemon=True).start()
 print(server.server_port, flush=True)

@@ -1,5 +1,5 @@
 #!/bin/bash
-# peer.sh FOLDER: S3 on a free port of this machine, for tests; FOLDER is the environment of Python of all peers.
+# peer.sh DIR: runs the S3 emulator on a free local port. DIR is the Python virtual environment of the emulators.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 python=$("$here/../../../../tests/aws/peer.sh" "$1")

@@ -1,4 +1,5 @@
-//! People who share a cluster: each has a checkout, and nothing else in common but the place of the state and the world.
+//! Simulates users who share a cluster. Each has a checkout; they share only the state backend and the
+//! simulated cloud.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,41 +8,41 @@ use std::process::{Child, Command, Output, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-/// What must never be read in anything that is said or stored.
+/// The S3 secret key, which must never appear in output or stored data.
 pub const SECRET: &str = "the-secret-of-the-bucket";
 
-/// All their checkouts, and the simulated world that they meet in.
+/// The checkouts of all users and their shared simulated cloud.
 pub struct Team {
-    folder: TempDir,
+    dir: TempDir,
     state: String,
 }
 
 impl Team {
-    /// A team whose state lies where `state` says (the fields of a blueprint).
+    /// Creates a team whose blueprint has the fields `state` in its `state` section.
     pub fn new(state: &str) -> Self {
-        Self { folder: tempfile::tempdir().expect("a folder"), state: state.to_owned() }
+        Self { dir: tempfile::tempdir().expect("a directory"), state: state.to_owned() }
     }
 
-    /// A team with leases of so many seconds at the peer.
-    pub fn at(port: u16, lease: u32) -> Self {
+    /// Creates a team that uses the S3 emulator on `port` and leases of `lease` seconds.
+    pub fn with_emulator(port: u16, lease: u32) -> Self {
         Self::new(&format!(
             "url: \"s3://clusters/small\", endpoint: \"http://127.0.0.1:{port}\", lease: {lease}s"
         ))
     }
 
-    /// A checkout of the blueprint alone.
+    /// Creates a checkout that contains only the blueprint.
     pub fn checkout(&self, name: &str) -> Checkout {
-        self.checkout_in(self.folder.path().join(name))
+        self.checkout_in(self.dir.path().join(name))
     }
 
-    /// A checkout whose simulated world is another one: a world that is stopped in the middle of a call cannot be gone on
-    /// with by another process, as real places can. The blueprint is the same to the letter.
-    pub fn checkout_elsewhere(&self, name: &str) -> Checkout {
-        self.checkout_in(self.folder.path().join("elsewhere").join(name))
+    /// Creates a checkout with an identical blueprint but a separate simulated cloud. Unlike a real provider,
+    /// the simulator cannot be used by a second process while the first is stopped in a call.
+    pub fn checkout_with_own_simulator(&self, name: &str) -> Checkout {
+        self.checkout_in(self.dir.path().join("elsewhere").join(name))
     }
 
-    fn checkout_in(&self, folder: PathBuf) -> Checkout {
-        fs::create_dir_all(&folder).expect("made");
+    fn checkout_in(&self, dir: PathBuf) -> Checkout {
+        fs::create_dir_all(&dir).expect("made");
         let blueprint = format!(
             "apiVersion: castrum/v1\nname: small\n\
              sites: {{ here: {{ provider: sim, settings: {{ state: ../world.json }} }} }}\n\
@@ -49,27 +50,27 @@ impl Team {
              stack: {{ name: swarm }}\nstate: {{ {} }}\n",
             self.state
         );
-        fs::write(folder.join("cluster.yaml"), blueprint).expect("written");
-        Checkout { folder }
+        fs::write(dir.join("cluster.yaml"), blueprint).expect("written");
+        Checkout { dir }
     }
 }
 
-/// One person's folder.
+/// One user's project directory.
 pub struct Checkout {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Checkout {
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_castrum"));
         command
-            .args(words)
-            .current_dir(&self.folder)
+            .args(args)
+            .current_dir(&self.dir)
             .env_clear()
-            .env("HOME", &self.folder)
+            .env("HOME", &self.dir)
             .env("PATH", "/usr/bin:/bin")
-            .env("USER", self.folder.file_name().expect("a name"))
-            .env("AWS_ACCESS_KEY_ID", "somebody")
+            .env("USER", self.dir.file_name().expect("a name"))
+            .env("AWS_ACCESS_KEY_ID", "test-user")
             .env("AWS_SECRET_ACCESS_KEY", SECRET)
             .env("CASTRUM_KEYRING_PASSPHRASE", "of the whole team")
             .stdin(Stdio::null())
@@ -78,19 +79,19 @@ impl Checkout {
         command
     }
 
-    /// Runs a command to its end.
-    pub fn run(&self, words: &[&str]) -> Ended {
-        Ended::from(self.command(words).output().expect("castrum runs"))
+    /// Runs a command and waits for it to exit.
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
+        CommandOutput::from(self.command(args).output().expect("castrum runs"))
     }
 
-    /// Begins a command.
-    pub fn begin(&self, words: &[&str]) -> Running {
-        Running(Some(self.command(words).spawn().expect("castrum runs")))
+    /// Starts a command without waiting.
+    pub fn spawn(&self, args: &[&str]) -> Running {
+        Running(Some(self.command(args).spawn().expect("castrum runs")))
     }
 
-    /// The folder.
+    /// The path of `name` in the checkout.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.dir.join(name)
     }
 
     /// The lock file.
@@ -103,14 +104,14 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// A command that has ended.
-pub struct Ended {
+/// The exit code and output of a finished command.
+pub struct CommandOutput {
     pub code: i32,
     pub out: String,
     pub err: String,
 }
 
-impl From<Output> for Ended {
+impl From<Output> for CommandOutput {
     fn from(output: Output) -> Self {
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("UTF-8");
         let code = output.status.code().unwrap_or(-1);
@@ -120,18 +121,18 @@ impl From<Output> for Ended {
     }
 }
 
-impl Ended {
-    /// Asserts how it ended, and that it said all of `words`.
+impl CommandOutput {
+    /// Asserts the exit code, and that stderr contains all of `expected`.
     #[track_caller]
-    pub fn assert(self, code: i32, words: &[&str]) -> Self {
+    pub fn assert(self, code: i32, expected: &[&str]) -> Self {
         assert_eq!(self.code, code, "{}", self.err);
-        let missing: Vec<_> = words.iter().filter(|word| !self.err.contains(**word)).collect();
+        let missing: Vec<_> = expected.iter().filter(|word| !self.err.contains(**word)).collect();
         assert!(missing.is_empty(), "{missing:?} are not in:\n{}", self.err);
         self
     }
 }
 
-/// A command that runs; killed when dropped.
+/// A running command, which is killed on drop.
 pub struct Running(Option<Child>);
 
 impl Running {
@@ -139,19 +140,21 @@ impl Running {
         self.0.as_ref().expect("it runs")
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(self.child()), signal).expect("it is there");
+        kill_process(Pid::from_child(self.child()), signal).expect("it exists");
     }
 
-    /// Whether it has ended.
+    /// Whether the process has exited.
     pub fn has_ended(&mut self) -> bool {
-        self.0.as_mut().expect("it runs").try_wait().expect("it is ours").is_some()
+        self.0.as_mut().expect("it runs").try_wait().expect("the child process can be waited for").is_some()
     }
 
-    /// Waits for its end.
-    pub fn end(mut self) -> Ended {
-        Ended::from(self.0.take().expect("it runs").wait_with_output().expect("it is ours"))
+    /// Waits for the process to exit.
+    pub fn wait(mut self) -> CommandOutput {
+        CommandOutput::from(
+            self.0.take().expect("it runs").wait_with_output().expect("the child process can be waited for"),
+        )
     }
 }
 

@@ -1,4 +1,4 @@
-//! Why a backup was not taken, or is none.
+//! Errors from creating, verifying and reading backups.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,108 +11,108 @@ use castrum_transport::SshError;
 use crate::keyring::KeyringError;
 use crate::state::StateError;
 
-/// Why a backup was not taken, or is none.
+/// An error from creating, verifying or reading a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// There is no master that it could be taken or tried on.
-    #[error("{component} is healthy on no master")]
+    /// No master runs a healthy instance of the component.
+    #[error("{component} is not healthy on any master")]
     NoMaster {
-        /// Whose data it is.
+        /// The component to back up.
         component: ComponentName,
     },
-    /// The node could not be worked on.
-    #[error("cannot work on {node}: {}", failure.message)]
+    /// Logging in to the node failed.
+    #[error("failed to connect to {node}: {}", failure.message)]
     Node {
         /// The node.
         node: NodeName,
-        /// Why.
+        /// The cause.
         failure: Box<Failure>,
     },
-    /// The session with the node broke.
-    #[error("working on {node}")]
+    /// The SSH session to the node failed.
+    #[error("SSH session to {node} failed")]
     Session {
         /// The node.
         node: NodeName,
-        /// Why.
+        /// The cause.
         source: Box<SshError>,
     },
-    /// Nothing came from the node for too long.
-    #[error("{node} has sent nothing for {seconds} seconds")]
-    Silent {
+    /// The node sent no output before the timeout.
+    #[error("{node} sent no output for {seconds} seconds")]
+    IdleTimeout {
         /// The node.
         node: NodeName,
-        /// For how long.
+        /// The timeout that expired.
         seconds: u64,
     },
-    /// A script of the component did not succeed.
-    #[error("the script that is to {what} {component} has failed on {node}: {said}")]
+    /// A backup script of the component failed.
+    #[error("the {script_name} script of {component} failed on {node}: {stderr}")]
     Script {
-        /// What it is for.
-        what: &'static str,
-        /// Whose it is.
+        /// The name of the script.
+        script_name: &'static str,
+        /// The component that defines the script.
         component: ComponentName,
-        /// Where it ran.
+        /// The node that ran the script.
         node: NodeName,
-        /// The end of what it said.
-        said: String,
+        /// The last line of the script's stderr, and its exit status.
+        stderr: String,
     },
-    /// What came from the node is not what it announced.
-    #[error("what {node} sent is not what it announced: {why}")]
-    Torn {
+    /// The node's output is malformed or does not match the snapshot header.
+    #[error("received invalid backup data from {node}: {reason}")]
+    InvalidOutput {
         /// The node.
         node: NodeName,
-        /// In what.
-        why: String,
+        /// The problem with the output.
+        reason: String,
     },
-    /// The backup does not hold what was said when it was taken.
-    #[error("the backup `{name}` does not hold what was taken: {why}")]
-    Differs {
-        /// Which.
+    /// The backup's content does not match its metadata.
+    #[error("backup `{name}` does not match its metadata: {reason}")]
+    Mismatch {
+        /// The name of the backup.
         name: String,
-        /// In what.
-        why: String,
+        /// The difference.
+        reason: String,
     },
-    /// What is said about a backup is not what this Castrum writes.
-    #[error("what `{name}` says of itself cannot be read")]
-    About {
-        /// Which.
+    /// The backup's metadata cannot be parsed or serialized.
+    #[error("failed to parse the metadata of backup `{name}`")]
+    InvalidMetadata {
+        /// The name of the backup.
         name: String,
-        /// Why.
+        /// The cause.
         source: serde_json::Error,
     },
     /// There is no such backup.
-    #[error("there is no backup `{name}` in `{shelf}`")]
+    #[error("backup `{name}` not found in `{store}`")]
     Missing {
-        /// Which.
+        /// The name of the backup.
         name: String,
-        /// Where it was looked for.
-        shelf: String,
+        /// The backup store that was searched.
+        store: String,
     },
-    /// A file or folder of backups cannot be used.
-    #[error("cannot use `{}`", path.display())]
+    /// An I/O error on a backup file or directory.
+    #[error("failed to access `{}`", path.display())]
     File {
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// The file is not a backup.
-    #[error("`{}` is no backup", .0.display())]
+    #[error("`{}` is not a Castrum backup", .0.display())]
     NotABackup(PathBuf),
     /// The file fails authentication.
-    #[error("`{}` was altered or cut off", .0.display())]
+    #[error("`{}` was modified or truncated", .0.display())]
     Altered(PathBuf),
     /// None of the available keys decrypts the file.
-    #[error("`{}` is sealed with another key or passphrase", .0.display())]
+    #[error("`{}` is encrypted with a different key or passphrase", .0.display())]
     WrongKey(PathBuf),
     /// The key is not available, or the file has another format version.
     #[error(transparent)]
     Keyring(Box<KeyringError>),
-    /// The place of the state cannot be used.
+    /// The state backend failed.
     #[error(transparent)]
     State(#[from] StateError),
     /// The scripts of the stack cannot be rendered.
-    #[error("cannot render the scripts of the stack")]
+    #[error("failed to render the stack's backup scripts")]
     Render(#[from] RenderError),
 }
 
@@ -134,40 +134,53 @@ impl BackupError {
         match error {
             KeyringError::NotAKeyring { path } => Self::NotABackup(path),
             KeyringError::Altered { path } | KeyringError::Truncated { path } => Self::Altered(path),
-            KeyringError::WrongPassphrase { path } | KeyringError::WrongSealingKey { path, .. } => {
+            KeyringError::WrongPassphrase { path } | KeyringError::WrongKeyFile { path, .. } => {
                 Self::WrongKey(path)
             }
             other => other.into(),
         }
     }
 
-    /// What a person can do about it, if there is anything.
-    pub fn remedy(&self) -> Option<String> {
+    /// Returns the suggested next step for the user, if there is one.
+    pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::NoMaster { .. } => {
-                "`castrum status` shows why; if it never comes back, `castrum restore` makes it anew from an earlier backup".to_owned()
+                "run `castrum status` to see why; if the component cannot recover, `castrum restore` \
+                 re-creates it from an earlier backup"
+                    .to_owned()
             }
             Self::Node { failure, .. } => return failure.hint.clone(),
             Self::Session { source, .. } => return source.hint(),
-            Self::Silent { .. } | Self::Torn { .. } => "try again; nothing was kept of this try".to_owned(),
+            Self::IdleTimeout { .. } | Self::InvalidOutput { .. } => {
+                "try again; no partial backup was saved".to_owned()
+            }
             Self::Script { component, node, .. } => {
-                format!("`castrum node logs {node} {component}` may tell more; nothing was kept of this try")
+                format!("run `castrum node logs {node} {component}` for details; no partial backup was saved")
             }
-            Self::Differs { .. } => {
-                "take another one, or use an older one: this one restores something else".to_owned()
+            Self::Mismatch { .. } => {
+                "create a new backup or use an older one; this one would not restore the original data"
+                    .to_owned()
             }
-            Self::About { .. } => "use the Castrum that wrote it, or a later one".to_owned(),
-            Self::Missing { .. } => "`castrum backup list` shows those that there are".to_owned(),
+            Self::InvalidMetadata { .. } => {
+                "use the Castrum version that wrote the backup, or a later one".to_owned()
+            }
+            Self::Missing { .. } => "run `castrum backup list` to see the available backups".to_owned(),
             Self::File { path, .. } => {
-                format!("check the permissions of `{}` and the space on its disk", path.display())
+                format!("check the permissions of `{}` and the free disk space", path.display())
             }
-            Self::NotABackup(_) => "name a backup that `castrum backup list` shows, or its file".to_owned(),
-            Self::Altered(_) => "use another backup, or another copy of this one: nothing of it is used".to_owned(),
+            Self::NotABackup(_) => {
+                "pass a name from `castrum backup list`, or the path of a backup file".to_owned()
+            }
+            Self::Altered(_) => {
+                "use another backup or another copy of this one; no data from this file is used".to_owned()
+            }
             Self::WrongKey(_) => {
-                "set the passphrase that it was sealed with, or bring back the key in `~/.config/castrum/keys/`".to_owned()
+                "set the passphrase that the backup was encrypted with, or restore its key to \
+                 `~/.config/castrum/keys/`"
+                    .to_owned()
             }
-            Self::Keyring(error) => error.remedy(),
-            Self::State(error) => error.remedy(),
+            Self::Keyring(error) => error.hint(),
+            Self::State(error) => error.hint(),
             Self::Render(_) => return None,
         })
     }

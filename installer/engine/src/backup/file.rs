@@ -33,9 +33,14 @@ pub struct BackupWriter<W> {
 
 impl<W: Write> BackupWriter<W> {
     /// Starts a backup that is encrypted with the same key as `keyring`. `path` names the file in errors.
-    pub fn new(keyring: &KeyringFile, about: &Backup, path: &Path, output: W) -> Result<Self, BackupError> {
+    pub fn new(
+        keyring: &KeyringFile,
+        metadata: &Backup,
+        path: &Path,
+        output: W,
+    ) -> Result<Self, BackupError> {
         let (_, key) = keyring.load()?;
-        let output = key.encrypt(FileKind::Backup, about, output).map_err(BackupError::file(path))?;
+        let output = key.encrypt(FileKind::Backup, metadata, output).map_err(BackupError::file(path))?;
         Ok(Self { path: path.to_owned(), output })
     }
 
@@ -52,7 +57,7 @@ impl<W: Write> BackupWriter<W> {
 
 /// A backup whose header has been authenticated.
 pub(super) struct BackupReader<R> {
-    pub(super) about: Backup,
+    pub(super) metadata: Backup,
     path: PathBuf,
     snapshot: Plaintext<BufReader<R>>,
 }
@@ -60,9 +65,9 @@ pub(super) struct BackupReader<R> {
 impl<R: Read> BackupReader<R> {
     pub(super) fn new(unlocks: &[Unlock], path: &Path, input: R) -> Result<Self, BackupError> {
         let file = open(path, input)?;
-        let about = file.metadata.clone();
+        let metadata = file.metadata.clone();
         let (_, snapshot) = file.decrypt(unlocks).map_err(BackupError::decrypting)?;
-        Ok(Self { about, path: path.to_owned(), snapshot })
+        Ok(Self { metadata, path: path.to_owned(), snapshot })
     }
 
     /// Passes the snapshot to `sink` chunk by chunk, then checks its size and digest against the metadata.
@@ -78,14 +83,14 @@ impl<R: Read> BackupReader<R> {
                 }
             }
         }
-        match checksum.compare(&self.about) {
-            Ok(()) => Ok(self.about),
-            Err(why) => Err(BackupError::Differs { name: self.about.name, why }),
+        match checksum.compare(&self.metadata) {
+            Ok(()) => Ok(self.metadata),
+            Err(reason) => Err(BackupError::Mismatch { name: self.metadata.name, reason }),
         }
     }
 }
 
-/// Decrypts a backup in the background. The result says whether the whole file was intact.
+/// A background task that decrypts a backup. Its result is `Ok` if the whole file was intact.
 pub type Decryption = JoinHandle<Result<(), BackupError>>;
 
 impl BackupReader<File> {
@@ -135,16 +140,16 @@ impl Checksum {
     }
 
     /// Compares the stream with the metadata. The error describes the difference.
-    pub(super) fn compare(self, about: &Backup) -> Result<(), String> {
-        if self.size != about.size {
-            return Err(format!("{} bytes, and {} were announced", self.size, about.size));
+    pub(super) fn compare(self, metadata: &Backup) -> Result<(), String> {
+        if self.size != metadata.size {
+            return Err(format!("got {} bytes, expected {}", self.size, metadata.size));
         }
         let mut digest = [0; 32];
         digest.copy_from_slice(self.hash.finish().as_ref());
-        if Digest::from_bytes(digest) == about.sha256 {
+        if Digest::from_bytes(digest) == metadata.sha256 {
             Ok(())
         } else {
-            Err("its digest is another".to_owned())
+            Err("the SHA-256 digest differs".to_owned())
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Backups of what quorum stores hold, off the nodes.
+//! Backups of quorum stores such as etcd, stored outside the cluster.
 //!
 //! ```text
-//! a healthy master ──snapshot──▶ sealed draft ──▶ opened again, brought to life beside the cluster, compared ──▶ its name
+//! healthy master ──snapshot──▶ encrypted temp file ──▶ test restore on a master ──▶ backup store
 //! ```
 //!
-//! The data passes through this process piece by piece and is never in the clear on its disk. What cannot be verified is no
-//! backup, unless somebody asked not to verify it, and nothing is kept of it.
+//! The snapshot is streamed through this process and never written to the local disk in plaintext. A backup
+//! that fails verification is discarded. The user can skip verification.
 
 mod error;
 mod file;
@@ -21,7 +21,7 @@ use std::slice;
 
 use castrum_config::stack::ScriptKind;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
-use castrum_planner::backup::{Backup, masters, running_version, script, sources};
+use castrum_planner::backup::{Backup, healthy_masters, masters, running_version, script};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
@@ -30,59 +30,59 @@ use castrum_transport::Session;
 pub use error::BackupError;
 use file::{BackupReader, Checksum};
 pub use file::{BackupWriter, authenticate};
-use script::{Announced, Received, ScriptRunner};
+use script::{ScriptRunner, SnapshotHeader, SnapshotPart};
 pub use snapshots::Snapshots;
-pub use store::{Listed, Shelf};
+pub use store::{BackupEntry, BackupStore};
 
 use crate::keyring::{KeyringFile, Unlock};
 use crate::reconcile::reach;
-use castrum_provider::{Failure, Reach};
+use castrum_provider::{Failure, NodeEndpoint};
 
 /// Opens SSH sessions to nodes.
 #[async_trait::async_trait]
 pub trait SshAccess: Sync {
     /// Logs in to a node.
-    async fn session(&self, reach: &Reach) -> Result<Session, Failure>;
+    async fn session(&self, reach: &NodeEndpoint) -> Result<Session, Failure>;
 }
 
-/// What backups are taken with.
-pub struct Taking<'a> {
-    /// The cluster as it shall be.
+/// The context for creating and verifying backups.
+pub struct BackupContext<'a> {
+    /// The desired state of the cluster.
     pub desired: &'a Desired,
-    /// The cluster as it is.
+    /// The observed state of the cluster.
     pub observed: &'a Observed,
-    /// What is pinned.
+    /// The lock file, for the pinned versions.
     pub lock: &'a Lock,
-    /// How masters are reached.
+    /// SSH access to the masters.
     pub fleet: &'a dyn SshAccess,
-    /// What backups are sealed like.
+    /// Backups are encrypted with the same key as this keyring.
     pub keyring: &'a KeyringFile,
-    /// Where they lie.
-    pub shelf: &'a Shelf,
-    /// Told what is being done, in words.
-    pub say: &'a (dyn Fn(String) + Sync),
+    /// The backup store.
+    pub store: &'a BackupStore,
+    /// Receives progress messages.
+    pub progress: &'a (dyn Fn(String) + Sync),
 }
 
-/// A master to work on.
-struct Master<'a> {
+/// An SSH session to the master that runs the backup scripts.
+struct MasterSession<'a> {
     node: &'a NodeName,
     session: Session,
 }
 
-impl Taking<'_> {
-    /// Takes a backup of one component at `now`, and verifies it unless told otherwise.
-    pub async fn take(
+impl BackupContext<'_> {
+    /// Creates a backup of `component` with the timestamp `now`. Test-restores it if `verify` is set.
+    pub async fn create(
         &self,
         component: &ComponentName,
         now: Timestamp,
         verify: bool,
     ) -> Result<Backup, BackupError> {
-        let master = self.master(component).await?;
-        (self.say)(format!("{component}: a snapshot is taken on {}", master.node));
-        let draft = self.shelf.draft()?;
+        let master = self.connect_to_master(component).await?;
+        (self.progress)(format!("{component}: taking a snapshot on {}", master.node));
+        let draft = self.store.create_temp_file()?;
         let path = draft.path();
-        let describe = |announced: Announced| Backup {
-            name: name_of(component, now),
+        let describe = |header: SnapshotHeader| Backup {
+            name: backup_name(component, now),
             cluster: self.desired.cluster.clone(),
             cluster_name: self.desired.name.clone(),
             component: component.clone(),
@@ -90,41 +90,43 @@ impl Taking<'_> {
             node: master.node.clone(),
             members: masters(self.desired).cloned().collect(),
             taken_at: now,
-            size: announced.size,
-            sha256: announced.sha256,
-            content: announced.content,
+            size: header.size,
+            sha256: header.sha256,
+            content: header.content,
             verified: verify,
         };
-        let about = self.receive(component, &master, path, draft.as_file(), describe).await?;
+        let metadata = self.receive(component, &master, path, draft.as_file(), describe).await?;
         if verify {
             let file = File::open(path).map_err(BackupError::file(path))?;
-            self.test_restore(&about, &master, slice::from_ref(self.keyring.unlock()), path, file).await?;
+            self.test_restore(&metadata, &master, slice::from_ref(self.keyring.unlock()), path, file).await?;
         }
-        self.shelf.keep(draft, &about)?;
-        Ok(about)
+        self.store.commit(draft, &metadata)?;
+        Ok(metadata)
     }
 
-    /// Verifies a backup that is there: it is opened to its end, and brought to life beside the cluster.
+    /// Verifies a stored backup: decrypts the whole file and test-restores it on a master.
     pub async fn verify(&self, name: &str) -> Result<Backup, BackupError> {
-        let about = self.shelf.about(name)?;
-        let master = self.master(&about.component).await?;
-        let (path, file) = self.shelf.open(name)?;
-        self.test_restore(&about, &master, &file::unlocks(&self.desired.cluster)?, &path, file).await?;
-        Ok(about)
+        let metadata = self.store.metadata(name)?;
+        let master = self.connect_to_master(&metadata.component).await?;
+        let (path, file) = self.store.open(name)?;
+        self.test_restore(&metadata, &master, &file::unlocks(&self.desired.cluster)?, &path, file).await?;
+        Ok(metadata)
     }
 
-    /// The first master on which the component is healthy, and that can be worked on.
-    async fn master(&self, component: &ComponentName) -> Result<Master<'_>, BackupError> {
-        let mut why = BackupError::NoMaster { component: component.clone() };
-        for node in sources(self.desired, self.observed, component) {
+    /// Connects to the first reachable master on which the component is healthy.
+    async fn connect_to_master(&self, component: &ComponentName) -> Result<MasterSession<'_>, BackupError> {
+        let mut last_error = BackupError::NoMaster { component: component.clone() };
+        for node in healthy_masters(self.desired, self.observed, component) {
             let declared = &self.desired.nodes[node];
             let Some(reach) = reach(node, declared, self.desired, self.observed) else { continue };
             match self.fleet.session(&reach).await {
-                Ok(session) => return Ok(Master { node, session }),
-                Err(failure) => why = BackupError::Node { node: node.clone(), failure: Box::new(failure) },
+                Ok(session) => return Ok(MasterSession { node, session }),
+                Err(failure) => {
+                    last_error = BackupError::Node { node: node.clone(), failure: Box::new(failure) }
+                }
             }
         }
-        Err(why)
+        Err(last_error)
     }
 
     fn script(
@@ -137,25 +139,25 @@ impl Taking<'_> {
         script.ok_or_else(|| BackupError::NoMaster { component: component.clone() })
     }
 
-    /// Takes a snapshot into a sealed file, and compares its bytes with what was announced of them.
+    /// Streams a snapshot into an encrypted file, and checks its size and digest against the header.
     async fn receive(
         &self,
         component: &ComponentName,
-        master: &Master<'_>,
+        master: &MasterSession<'_>,
         path: &Path,
         file: &File,
-        describe: impl Fn(Announced) -> Backup,
+        describe: impl Fn(SnapshotHeader) -> Backup,
     ) -> Result<Backup, BackupError> {
-        let script = self.script(component, ScriptKind::Take, master.node)?;
+        let script = self.script(component, ScriptKind::Snapshot, master.node)?;
         let runner = ScriptRunner { session: &master.session, node: master.node, component };
         let (mut started, mut checksum) = (None, Checksum::new());
-        let sink = |received: Received<'_>| -> Result<(), BackupError> {
+        let sink = |received: SnapshotPart<'_>| -> Result<(), BackupError> {
             match received {
-                Received::Announced(announced) => {
-                    let about = describe(announced);
-                    started = Some((BackupWriter::new(self.keyring, &about, path, file)?, about));
+                SnapshotPart::Header(header) => {
+                    let metadata = describe(header);
+                    started = Some((BackupWriter::new(self.keyring, &metadata, path, file)?, metadata));
                 }
-                Received::Bytes(bytes) => {
+                SnapshotPart::Bytes(bytes) => {
                     checksum.update(bytes);
                     if let Some((writer, _)) = &mut started {
                         writer.write(bytes)?;
@@ -164,42 +166,44 @@ impl Taking<'_> {
             }
             Ok(())
         };
-        runner.take(&script, sink).await?;
-        let torn = |why: String| BackupError::Torn { node: master.node.clone(), why };
-        let (writer, about) = started.ok_or_else(|| torn("it announces nothing".to_owned()))?;
+        runner.snapshot(&script, sink).await?;
+        let invalid_output =
+            |why: String| BackupError::InvalidOutput { node: master.node.clone(), reason: why };
+        let (writer, metadata) =
+            started.ok_or_else(|| invalid_output("the snapshot header is missing".to_owned()))?;
         writer.finish()?;
-        checksum.compare(&about).map_err(torn)?;
-        Ok(about)
+        checksum.compare(&metadata).map_err(invalid_output)?;
+        Ok(metadata)
     }
 
-    /// Restores a backup in a scratch directory on the master, and compares the result with `about`.
+    /// Restores a backup in a scratch directory on the master, and compares the result with `metadata`.
     async fn test_restore(
         &self,
-        about: &Backup,
-        master: &Master<'_>,
+        metadata: &Backup,
+        master: &MasterSession<'_>,
         unlocks: &[Unlock],
         path: &Path,
         file: File,
     ) -> Result<(), BackupError> {
-        (self.say)(format!("{}: {} is verified on {}", about.component, about.name, master.node));
-        let script = self.script(&about.component, ScriptKind::Verify, master.node)?;
-        let differs = |why: String| BackupError::Differs { name: about.name.clone(), why };
+        (self.progress)(format!("{}: verifying {} on {}", metadata.component, metadata.name, master.node));
+        let script = self.script(&metadata.component, ScriptKind::Verify, master.node)?;
+        let differs = |why: String| BackupError::Mismatch { name: metadata.name.clone(), reason: why };
         let reader = BackupReader::new(unlocks, path, file)?;
-        if reader.about != *about {
-            return Err(differs("it describes another one".to_owned()));
+        if reader.metadata != *metadata {
+            return Err(differs("the file header describes a different backup".to_owned()));
         }
         let (chunks, decryption) = reader.stream();
         let runner =
-            ScriptRunner { session: &master.session, node: master.node, component: &about.component };
+            ScriptRunner { session: &master.session, node: master.node, component: &metadata.component };
         let found = runner.verify(&script, chunks).await;
         // A damaged file also makes the script fail, so report the damage first.
         decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
-        about.differs(&found?).map_or(Ok(()), |why| Err(differs(why)))
+        metadata.describe_mismatch(&found?).map_or(Ok(()), |why| Err(differs(why)))
     }
 }
 
-/// `etcd-20261126T233012Z`.
-fn name_of(component: &ComponentName, at: Timestamp) -> String {
+/// Returns a backup name such as `etcd-20261126T233012Z`.
+fn backup_name(component: &ComponentName, at: Timestamp) -> String {
     let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(millis).unwrap_or_default();
     format!("{component}-{}", at.strftime("%Y%m%dT%H%M%SZ"))

@@ -1,4 +1,5 @@
-//! Snapshots on their way to masters: opened piece by piece from the sealed file, and never in the clear on this disk.
+//! Streams snapshots from backup files to masters during a restore. The plaintext is never written to the
+//! local disk.
 
 use std::collections::BTreeMap;
 
@@ -8,48 +9,47 @@ use castrum_planner::lock::Lock;
 use tokio::sync::mpsc;
 
 use super::file::{BackupReader, Decryption, unlocks};
-use super::{BackupError, Shelf};
+use super::{BackupError, BackupStore};
 use crate::state::Project;
 
-/// The snapshots of restores that have begun, by digest, with where their backups lie.
+/// Maps the snapshot digest of each pending restore to its backup.
 #[derive(Debug, Default)]
-pub struct Snapshots(Option<Pinned>);
+pub struct Snapshots(Option<SnapshotIndex>);
 
 #[derive(Debug)]
-struct Pinned {
-    shelf: Shelf,
+struct SnapshotIndex {
+    store: BackupStore,
     names: BTreeMap<Digest, String>,
 }
 
 impl Snapshots {
-    /// Those that a lock file pins.
-    pub fn of(lock: &Lock, project: &Project) -> Self {
+    /// Collects the snapshots of the lock file's pending restores.
+    pub fn from_lock(lock: &Lock, project: &Project) -> Self {
         let one = |restore: &castrum_planner::lock::PendingRestore| {
             (restore.snapshot.digest.clone(), restore.backup.clone())
         };
         let names = lock.state.restores().values().map(one).collect();
-        Self(Some(Pinned { shelf: Shelf::of(project, None), names }))
+        Self(Some(SnapshotIndex { store: BackupStore::for_project(project, None), names }))
     }
 
     /// Whether a blob is the snapshot of a backup.
-    pub fn holds(&self, digest: &Digest) -> bool {
-        self.0.as_ref().is_some_and(|pinned| pinned.names.contains_key(digest))
+    pub fn contains(&self, digest: &Digest) -> bool {
+        self.0.as_ref().is_some_and(|index| index.names.contains_key(digest))
     }
 
-    /// What the snapshot holds, as it is opened; whether all of it was, the task says.
+    /// Streams a decrypted snapshot. The returned task reports whether the whole file was intact.
     pub fn open(&self, digest: &Digest) -> Result<(mpsc::Receiver<Bytes>, Decryption), BackupError> {
-        let Some((pinned, name)) =
-            self.0.as_ref().and_then(|pinned| Some((pinned, pinned.names.get(digest)?)))
+        let Some((index, name)) = self.0.as_ref().and_then(|index| Some((index, index.names.get(digest)?)))
         else {
-            return Err(BackupError::Missing { name: digest.to_string(), shelf: String::new() });
+            return Err(BackupError::Missing { name: digest.to_string(), store: String::new() });
         };
-        let about = pinned.shelf.about(name)?;
-        let (path, file) = pinned.shelf.open(name)?;
-        let reader = BackupReader::new(&unlocks(&about.cluster)?, &path, file)?;
-        if reader.about != about {
-            return Err(BackupError::Differs {
-                name: about.name,
-                why: "it describes another one".to_owned(),
+        let metadata = index.store.metadata(name)?;
+        let (path, file) = index.store.open(name)?;
+        let reader = BackupReader::new(&unlocks(&metadata.cluster)?, &path, file)?;
+        if reader.metadata != metadata {
+            return Err(BackupError::Mismatch {
+                name: metadata.name,
+                reason: "the file header describes a different backup".to_owned(),
             });
         }
         Ok(reader.stream())

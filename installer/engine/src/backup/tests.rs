@@ -7,7 +7,7 @@ use age_core::format::{FileKey, Stanza};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_model::names::Digest;
-use castrum_planner::backup::Content;
+use castrum_planner::backup::SnapshotSummary;
 use ring::rand::SystemRandom;
 use tempfile::TempDir;
 
@@ -16,7 +16,7 @@ use crate::keyring::{KeyringError, Passphrase};
 
 const CHUNK: usize = 64 * 1024;
 
-pub(crate) fn about(name: &str, bytes: &[u8]) -> Backup {
+pub(crate) fn sample_metadata(name: &str, bytes: &[u8]) -> Backup {
     Backup {
         name: name.to_owned(),
         cluster: "0123456789ab".parse().expect("an id"),
@@ -28,7 +28,7 @@ pub(crate) fn about(name: &str, bytes: &[u8]) -> Backup {
         taken_at: Timestamp(1),
         size: bytes.len() as u64,
         sha256: Digest::of(bytes),
-        content: Content::new(),
+        content: SnapshotSummary::new(),
         verified: true,
     }
 }
@@ -38,7 +38,8 @@ pub(crate) fn pattern(length: usize) -> Vec<u8> {
 }
 
 pub(crate) fn encrypt(keyring: &KeyringFile, bytes: &[u8]) -> Vec<u8> {
-    let mut writer = BackupWriter::new(keyring, &about("etcd-1", bytes), Path::new("x"), Vec::new()).unwrap();
+    let mut writer =
+        BackupWriter::new(keyring, &sample_metadata("etcd-1", bytes), Path::new("x"), Vec::new()).unwrap();
     for part in bytes.chunks(10_007) {
         writer.write(part).unwrap();
     }
@@ -88,7 +89,7 @@ fn replace_in_header(file: &[u8], old: &str, new: &str) -> Vec<u8> {
 
 #[test]
 fn a_backup_is_named_after_its_component_and_time() {
-    let name = name_of(&"etcd".parse().expect("a name"), Timestamp(1_795_735_812_345));
+    let name = backup_name(&"etcd".parse().expect("a name"), Timestamp(1_795_735_812_345));
     assert_eq!(name, "etcd-20261126T233012Z");
     assert!(castrum_planner::backup::is_backup_name(&name));
 }
@@ -100,7 +101,10 @@ fn snapshots_of_any_size_round_trip() {
         let bytes = pattern(length);
         let file = encrypt(&fixture.keyring, &bytes);
         assert!(fixture.decrypt(&file).unwrap() == bytes, "{length}");
-        assert_eq!(file::read_metadata(Path::new("x"), file.as_slice()).unwrap(), about("etcd-1", &bytes));
+        assert_eq!(
+            file::read_metadata(Path::new("x"), file.as_slice()).unwrap(),
+            sample_metadata("etcd-1", &bytes)
+        );
         let leaks = length > 100 && file.windows(16).any(|window| window == &bytes[40..56]);
         assert!(!leaks, "{length}: the snapshot is not encrypted");
         assert!(fixture.decrypt(&[&file[..], b"x"].concat()).is_err(), "{length}: trailing data");
@@ -143,14 +147,14 @@ fn chunks_cannot_be_moved_dropped_repeated_or_taken_from_another_file() {
 fn the_metadata_is_bound_to_the_content() {
     let fixture = Fixture::new();
     let file = encrypt(&fixture.keyring, b"data");
-    let encoded = |name| STANDARD.encode(serde_json::to_vec(&about(name, b"data")).unwrap());
+    let encoded = |name| STANDARD.encode(serde_json::to_vec(&sample_metadata(name, b"data")).unwrap());
     let renamed = replace_in_header(&file, &encoded("etcd-1"), &encoded("etcd-2"));
     assert_eq!(file::read_metadata(Path::new("x"), renamed.as_slice()).unwrap().name, "etcd-2");
     assert!(matches!(fixture.decrypt(&renamed), Err(BackupError::Altered(_))));
 }
 
 #[test]
-fn other_keys_files_and_versions_are_told_apart() {
+fn wrong_key_file_kind_and_version_give_distinct_errors() {
     let fixture = Fixture::new();
     let file = encrypt(&fixture.keyring, b"secret");
     assert!(matches!(Fixture::new().decrypt(&file), Err(BackupError::WrongKey(_))));

@@ -1,4 +1,4 @@
-//! Why a master did not do what it was asked, and whose move it is now.
+//! Errors from calls to a master's API, and their classification.
 
 use std::error::Error;
 use std::io;
@@ -6,114 +6,121 @@ use std::time::Duration;
 
 use castrum_model::names::NodeName;
 
-/// What is to be done about a [`LinkError`].
+/// The category of a [`MasterApiError`], which determines how the caller reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LinkClass {
-    /// The master is away, frozen or cut off: ask another one, and this one later.
+pub enum MasterApiErrorKind {
+    /// The master is down, hung or partitioned. Try another master and retry this one later.
     Unreachable,
-    /// One of both does not accept the other's certificate: somebody in between, a wrong keyring, a wrong clock.
+    /// One side rejected the other's certificate. Possible causes are a man in the middle, a wrong keyring
+    /// and a wrong clock.
     TlsRefused,
-    /// It answered, and not with what was asked for.
+    /// The master returned an error status or an invalid response.
     Http,
-    /// What the installer was given cannot be used at all.
-    Ours,
+    /// The local credentials or the request are invalid.
+    Local,
 }
 
-/// Why a call to a master gave nothing.
+/// An error from a call to a master's API.
 #[derive(Debug, thiserror::Error)]
-pub enum LinkError {
-    /// The installer's own certificate, key or CA cannot be used.
-    #[error("read the {what} as PEM")]
+pub enum MasterApiError {
+    /// The client certificate, the client key or the CA certificate is not valid PEM.
+    #[error("failed to parse the {credential} as PEM")]
     Pem {
-        /// Which.
-        what: &'static str,
-        /// What is wrong with it.
+        /// The credential that failed to parse.
+        credential: &'static str,
+        /// The cause.
         source: rustls_pki_types::pem::Error,
     },
-    /// They cannot be used together.
-    #[error("use certificate, key and CA for TLS")]
+    /// The certificate, key and CA do not form a valid TLS configuration.
+    #[error("failed to configure TLS with the client certificate, key and CA")]
     Credentials(#[source] rustls::Error),
-    /// The call cannot be written down.
-    #[error("write down the call to {node}")]
-    Call {
+    /// The request cannot be built.
+    #[error("failed to build the request to {node}")]
+    InvalidRequest {
         /// The master.
         node: NodeName,
-        /// What is wrong with it.
+        /// The cause.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// No connection.
-    #[error("connect to {node}")]
+    /// The connection could not be established.
+    #[error("failed to connect to {node}")]
     Unreachable {
         /// The master.
         node: NodeName,
-        /// What the system, or the tunnel, said.
+        /// The error from the socket or the SSH tunnel.
         source: io::Error,
     },
-    /// One of both does not accept the other's certificate.
-    #[error("TLS with {node}")]
+    /// One side rejected the other's certificate.
+    #[error("TLS handshake with {node} failed")]
     Tls {
         /// The master.
         node: NodeName,
-        /// What TLS said.
+        /// The TLS error.
         source: Box<dyn Error + Send + Sync>,
     },
     /// The connection broke.
-    #[error("talk to {node}")]
-    Broke {
+    #[error("lost the connection to {node}")]
+    ConnectionLost {
         /// The master.
         node: NodeName,
-        /// How.
+        /// The cause.
         source: hyper::Error,
     },
-    /// No end in time.
-    #[error("{node} did not answer within {} ms", .after.as_millis())]
+    /// The call timed out.
+    #[error("{node} did not respond within {} ms", .after.as_millis())]
     TimedOut {
         /// The master.
         node: NodeName,
-        /// How long it was waited.
+        /// The timeout that expired.
         after: Duration,
     },
-    /// It said no.
-    #[error("{node} answered {status}: {error}")]
+    /// The master returned an error status.
+    #[error("{node} returned HTTP {status}: {error}")]
     Refused {
         /// The master.
         node: NodeName,
         /// The status code.
         status: u16,
-        /// What it said.
+        /// The error message from the response.
         error: String,
     },
-    /// Its answer is larger than anything that was asked for.
-    #[error("the answer of {node} is larger than {cap} bytes")]
+    /// The response exceeds the size limit.
+    #[error("the response from {node} is larger than {cap} bytes")]
     TooLarge {
         /// The master.
         node: NodeName,
-        /// The most that is taken.
+        /// The size limit in bytes.
         cap: usize,
     },
-    /// Its answer is not what the call promises.
-    #[error("the answer of {node} is not understood")]
-    Answer {
+    /// The response is not the expected JSON.
+    #[error("failed to parse the response from {node}")]
+    InvalidResponse {
         /// The master.
         node: NodeName,
-        /// What is wrong with it.
+        /// The cause.
         source: serde_json::Error,
     },
 }
 
-impl LinkError {
-    /// What is to be done about it.
-    pub fn class(&self) -> LinkClass {
+impl MasterApiError {
+    /// Returns the category of this error.
+    pub fn class(&self) -> MasterApiErrorKind {
         match self {
-            Self::Pem { .. } | Self::Credentials(_) | Self::Call { .. } => LinkClass::Ours,
-            Self::Unreachable { .. } | Self::Broke { .. } | Self::TimedOut { .. } => LinkClass::Unreachable,
-            Self::Tls { .. } => LinkClass::TlsRefused,
-            Self::Refused { .. } | Self::TooLarge { .. } | Self::Answer { .. } => LinkClass::Http,
+            Self::Pem { .. } | Self::Credentials(_) | Self::InvalidRequest { .. } => {
+                MasterApiErrorKind::Local
+            }
+            Self::Unreachable { .. } | Self::ConnectionLost { .. } | Self::TimedOut { .. } => {
+                MasterApiErrorKind::Unreachable
+            }
+            Self::Tls { .. } => MasterApiErrorKind::TlsRefused,
+            Self::Refused { .. } | Self::TooLarge { .. } | Self::InvalidResponse { .. } => {
+                MasterApiErrorKind::Http
+            }
         }
     }
 
-    /// An error of the handshake: only what TLS itself says is about trust.
-    pub(super) fn of_handshake(node: &NodeName, source: io::Error) -> Self {
+    /// Converts a handshake error. Only an error from the TLS layer counts as a certificate problem.
+    pub(super) fn from_handshake(node: &NodeName, source: io::Error) -> Self {
         let node = node.clone();
         if is_tls(&source) {
             Self::Tls { node, source: source.into() }
@@ -122,10 +129,15 @@ impl LinkError {
         }
     }
 
-    /// An error of a connection. In TLS 1.3 a client hears only with the first answer that its certificate is refused.
-    pub(super) fn of_connection(node: &NodeName, source: hyper::Error) -> Self {
+    /// Converts a connection error. In TLS 1.3 a client learns only from the first response that its
+    /// certificate was rejected.
+    pub(super) fn from_connection(node: &NodeName, source: hyper::Error) -> Self {
         let node = node.clone();
-        if is_tls(&source) { Self::Tls { node, source: source.into() } } else { Self::Broke { node, source } }
+        if is_tls(&source) {
+            Self::Tls { node, source: source.into() }
+        } else {
+            Self::ConnectionLost { node, source }
+        }
     }
 }
 

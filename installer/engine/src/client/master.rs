@@ -1,7 +1,8 @@
-//! The API client for one master: HTTP/1.1 with mutual TLS over any byte stream. The certificates authenticate both ends, so an
-//! SSH tunnel need not be trusted.
+//! The API client for one master: HTTP/1.1 with mutual TLS over any byte stream. The certificates
+//! authenticate both ends, so an SSH tunnel need not be trusted.
 //!
-//! Every call may be made again, so a call on a kept connection that turns out to be closed is made once more on a new one.
+//! All calls are idempotent, so a call that fails on a closed pooled connection is retried once on a new
+//! connection.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,12 +12,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use castrum_model::availability::{Leave, Left};
+use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::SignedManifest;
 use castrum_model::names::NodeName;
 use castrum_model::status::NodeStatus;
 use castrum_model::trust::node_dns;
-use castrum_model::wire::{JoinDecision, PublishAnswer, WatchAnswer, WireError};
+use castrum_model::wire::{JoinDecision, PublishResponse, WatchResponse, WireError};
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_TYPE, HOST};
@@ -31,45 +32,45 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::error::LinkError;
+use super::error::MasterApiError;
 
-/// How long it may take until there is a TLS session; a tunnel takes its time.
-const CONNECT: Duration = Duration::from_secs(10);
-const CALL: Duration = Duration::from_secs(15);
+/// The timeout for establishing a TLS session. It allows for a slow SSH tunnel.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Manifests may have to go through a slow tunnel.
-const PUBLISH: Duration = Duration::from_mins(1);
-/// A master waits for workload to end, and tries more than once.
-const LEAVE: Duration = Duration::from_secs(45);
-/// A master that has nothing to say answers after so many seconds: a connection that died without a word is found before anybody
-/// counts as silent.
-const HELD: u64 = 10;
-const WATCH: Duration = Duration::from_secs(HELD + 5);
-/// The first answer has the words of all nodes.
-const FIRST_WATCH: Duration = Duration::from_secs(30);
-/// The most that is taken of an answer: the statuses of some thousand nodes.
-const ANSWER: usize = 64 << 20;
-/// Manifests go in batches of about this many bytes; a master takes bodies of 8 MiB.
-const BATCH: usize = 2 << 20;
-/// Connections that are kept: one for the watch, one for calls.
-const KEPT: usize = 2;
+const PUBLISH_TIMEOUT: Duration = Duration::from_mins(1);
+/// The master waits for workloads to stop and retries, so this call is slow.
+const DECOMMISSION_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long a master holds a watch request open when nothing changes. A dead connection is then detected
+/// before any node's heartbeat times out.
+const LONG_POLL_SECONDS: u64 = 10;
+const WATCH_TIMEOUT: Duration = Duration::from_secs(LONG_POLL_SECONDS + 5);
+/// The first watch response is large, because it contains the status of every node.
+const FIRST_WATCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The response size limit, which fits the statuses of several thousand nodes.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// The approximate size of a batch of manifests. A master accepts bodies of up to 8 MiB.
+const BATCH_BYTES: usize = 2 << 20;
+/// The size of the connection pool: one connection for the watch and one for other calls.
+const POOL_SIZE: usize = 2;
 
-/// Whatever bytes can go both ways over.
+/// A bidirectional byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A way to reach one master's API port.
+/// Opens connections to one master's API port.
 #[async_trait]
 pub trait Dial: Send + Sync {
-    /// A new stream to it.
+    /// Opens a new connection.
     async fn dial(&self) -> io::Result<Box<dyn Stream>>;
 }
 
-/// The direct way.
+/// Dials a master directly over TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Direct(pub SocketAddr);
+pub struct DirectDialer(pub SocketAddr);
 
 #[async_trait]
-impl Dial for Direct {
+impl Dial for DirectDialer {
     async fn dial(&self) -> io::Result<Box<dyn Stream>> {
         let stream = TcpStream::connect(self.0).await?;
         stream.set_nodelay(true)?;
@@ -77,34 +78,34 @@ impl Dial for Direct {
     }
 }
 
-/// What the installer shows and trusts; cheap to clone, and changed for all clones at once.
+/// The CLI's client certificate and trusted CAs. Clones are cheap and share updates.
 #[derive(Debug, Clone)]
 pub struct ClientTls(Arc<RwLock<Arc<ClientConfig>>>);
 
 impl ClientTls {
-    /// From the installer's certificate and key, and the cluster's CA, all in PEM.
-    pub fn from_pem(certificate: &str, key: &str, ca: &str) -> Result<Self, LinkError> {
+    /// Builds the configuration from the client certificate, its key and the cluster CA, all in PEM.
+    pub fn from_pem(certificate: &str, key: &str, ca: &str) -> Result<Self, MasterApiError> {
         let certificates = |what, pem: &str| {
             let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-            all.map_err(|source| LinkError::Pem { what, source })
+            all.map_err(|source| MasterApiError::Pem { credential: what, source })
         };
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
-        let key = key.map_err(|source| LinkError::Pem { what: "installer's key", source })?;
+        let key = key.map_err(|source| MasterApiError::Pem { credential: "client key", source })?;
         let mut roots = RootCertStore::empty();
-        for ca in certificates("cluster's CA certificate", ca)? {
-            roots.add(ca).map_err(LinkError::Credentials)?;
+        for ca in certificates("cluster CA certificate", ca)? {
+            roots.add(ca).map_err(MasterApiError::Credentials)?;
         }
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(LinkError::Credentials)?
+            .map_err(MasterApiError::Credentials)?
             .with_root_certificates(roots)
-            .with_client_auth_cert(certificates("installer's certificate", certificate)?, key)
-            .map_err(LinkError::Credentials)?;
+            .with_client_auth_cert(certificates("client certificate", certificate)?, key)
+            .map_err(MasterApiError::Credentials)?;
         Ok(Self(Arc::new(RwLock::new(Arc::new(config)))))
     }
 
-    /// Shows and trusts from the next connection on what `other` does.
-    pub fn change_to(&self, other: &Self) {
+    /// Uses the certificate and CAs of `other` for all new connections.
+    pub fn replace_with(&self, other: &Self) {
         let config = other.config();
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = config;
     }
@@ -114,13 +115,13 @@ impl ClientTls {
     }
 }
 
-/// One master of the cluster.
+/// The API client for one master.
 pub struct MasterClient {
     node: NodeName,
     dial: Arc<dyn Dial>,
     tls: ClientTls,
-    connect: Duration,
-    kept: Mutex<Vec<SendRequest<Full<Bytes>>>>,
+    connect_timeout: Duration,
+    pool: Mutex<Vec<SendRequest<Full<Bytes>>>>,
 }
 
 impl std::fmt::Debug for MasterClient {
@@ -129,186 +130,212 @@ impl std::fmt::Debug for MasterClient {
     }
 }
 
-/// One call.
+/// One API request and its timeout.
 struct Call {
     method: Method,
     path: String,
     body: Option<Bytes>,
-    time: Duration,
+    timeout: Duration,
 }
 
 impl MasterClient {
-    /// The master `node`, reached through `dial`; it must prove to be that node. Nothing is sent yet.
+    /// Creates a client that connects lazily through `dial`. The server must present the certificate of
+    /// `node`.
     pub fn new(node: NodeName, dial: Arc<dyn Dial>, tls: ClientTls) -> Self {
-        Self { node, dial, tls, connect: CONNECT, kept: Mutex::default() }
+        Self { node, dial, tls, connect_timeout: CONNECT_TIMEOUT, pool: Mutex::default() }
     }
 
-    /// With another time until there has to be a TLS session; it is 10 seconds otherwise.
+    /// Sets the timeout for establishing a TLS session. The default is 10 seconds.
     #[must_use]
-    pub fn connect_within(self, connect: Duration) -> Self {
-        Self { connect, ..self }
+    pub fn with_connect_timeout(self, connect: Duration) -> Self {
+        Self { connect_timeout: connect, ..self }
     }
 
-    /// The master.
+    /// The name of the master.
     pub fn node(&self) -> &NodeName {
         &self.node
     }
 
-    /// What changed since `after`, the cursor of the last answer: at once if anything did or `after` is 0, and after some seconds
-    /// otherwise.
-    pub async fn watch(&self, after: u64) -> Result<WatchAnswer, LinkError> {
-        let time = if after == 0 { FIRST_WATCH } else { WATCH };
-        self.get(format!("/v1/watch?after={after}&wait={HELD}"), time).await
+    /// Long-polls for updates since `after`, the cursor of the previous response. Returns immediately if
+    /// there are updates or `after` is 0.
+    pub async fn watch(&self, after: u64) -> Result<WatchResponse, MasterApiError> {
+        let timeout = if after == 0 { FIRST_WATCH_TIMEOUT } else { WATCH_TIMEOUT };
+        self.get(format!("/v1/watch?after={after}&wait={LONG_POLL_SECONDS}"), timeout).await
     }
 
-    /// Hands manifests to the master, and says which ones it refused.
-    pub async fn publish(&self, manifests: &[SignedManifest]) -> Result<PublishAnswer, LinkError> {
-        let mut answer = PublishAnswer::default();
-        for batch in batches(manifests).map_err(|source| self.unwritten(source))? {
+    /// Sends manifests to the master. The response lists the rejected ones.
+    pub async fn publish(&self, manifests: &[SignedManifest]) -> Result<PublishResponse, MasterApiError> {
+        let mut answer = PublishResponse::default();
+        for batch in batches(manifests).map_err(|source| self.serialize_error(source))? {
             let call = Call {
                 method: Method::PUT,
                 path: "/v1/manifests".to_owned(),
                 body: Some(batch),
-                time: PUBLISH,
+                timeout: PUBLISH_TIMEOUT,
             };
-            let part: PublishAnswer = self.understood(&self.call(&call).await?)?;
+            let part: PublishResponse = self.parse_response(&self.call(&call).await?)?;
             answer.refused.extend(part.refused);
         }
         Ok(answer)
     }
 
-    /// Tells the master who is admitted and who is not.
-    pub async fn decide_joins(&self, decisions: &[JoinDecision]) -> Result<(), LinkError> {
-        let body = serde_json::to_vec(decisions).map_err(|source| self.unwritten(source))?.into();
-        let call = Call { method: Method::PUT, path: "/v1/joins".to_owned(), body: Some(body), time: CALL };
+    /// Sends the master the decisions on pending join requests.
+    pub async fn decide_joins(&self, decisions: &[JoinDecision]) -> Result<(), MasterApiError> {
+        let body = serde_json::to_vec(decisions).map_err(|source| self.serialize_error(source))?.into();
+        let call = Call {
+            method: Method::PUT,
+            path: "/v1/joins".to_owned(),
+            body: Some(body),
+            timeout: CALL_TIMEOUT,
+        };
         self.call(&call).await.map(drop)
     }
 
-    /// Lets the master see off a node that leaves for good, and says what is left of it.
-    pub async fn leave(&self, node: &NodeName, leave: Leave) -> Result<Left, LinkError> {
-        let body = serde_json::to_vec(&leave).map_err(|source| self.unwritten(source))?.into();
-        let call =
-            Call { method: Method::PUT, path: format!("/v1/leave/{node}"), body: Some(body), time: LEAVE };
-        self.understood(&self.call(&call).await?)
+    /// Requests a decommission step for a node, and returns what remains of the node.
+    pub async fn decommission(
+        &self,
+        node: &NodeName,
+        leave: DecommissionStep,
+    ) -> Result<DecommissionProgress, MasterApiError> {
+        let body = serde_json::to_vec(&leave).map_err(|source| self.serialize_error(source))?.into();
+        let call = Call {
+            method: Method::PUT,
+            path: format!("/v1/leave/{node}"),
+            body: Some(body),
+            timeout: DECOMMISSION_TIMEOUT,
+        };
+        self.parse_response(&self.call(&call).await?)
     }
 
-    /// The manifest that the master holds for a node.
-    pub async fn manifest(&self, node: &NodeName) -> Result<SignedManifest, LinkError> {
-        self.get(format!("/v1/manifest/{node}?after=0&wait=0"), CALL).await
+    /// Fetches the manifest that the master stores for a node.
+    pub async fn manifest(&self, node: &NodeName) -> Result<SignedManifest, MasterApiError> {
+        self.get(format!("/v1/manifest/{node}?after=0&wait=0"), CALL_TIMEOUT).await
     }
 
-    /// What the master says of itself.
-    pub async fn self_status(&self) -> Result<NodeStatus, LinkError> {
-        self.get("/v1/self".to_owned(), CALL).await
+    /// Fetches the master's own status.
+    pub async fn self_status(&self) -> Result<NodeStatus, MasterApiError> {
+        self.get("/v1/self".to_owned(), CALL_TIMEOUT).await
     }
 
     /// The SSH host keys of the node's machine, as `TYPE BASE64`. Every node answers this, not only masters.
-    pub async fn host_keys(&self) -> Result<BTreeSet<String>, LinkError> {
-        self.get("/v1/host-keys".to_owned(), CALL).await
+    pub async fn host_keys(&self) -> Result<BTreeSet<String>, MasterApiError> {
+        self.get("/v1/host-keys".to_owned(), CALL_TIMEOUT).await
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: String, time: Duration) -> Result<T, LinkError> {
-        let call = Call { method: Method::GET, path, body: None, time };
-        self.understood(&self.call(&call).await?)
+    async fn get<T: DeserializeOwned>(&self, path: String, timeout: Duration) -> Result<T, MasterApiError> {
+        let call = Call { method: Method::GET, path, body: None, timeout };
+        self.parse_response(&self.call(&call).await?)
     }
 
-    /// The body of a good answer.
-    async fn call(&self, call: &Call) -> Result<Bytes, LinkError> {
-        let late = |_| {
-            // Others may have died with this one.
-            self.kept().clear();
-            LinkError::TimedOut { node: self.node.clone(), after: call.time }
+    /// Performs a call and returns the body of a successful response.
+    async fn call(&self, call: &Call) -> Result<Bytes, MasterApiError> {
+        let timed_out = |_| {
+            // The other pooled connections may be dead too.
+            self.pool().clear();
+            MasterApiError::TimedOut { node: self.node.clone(), after: call.timeout }
         };
-        let kept = self.kept().pop().filter(SendRequest::is_ready);
-        let both = async {
-            if let Some(sender) = kept {
-                match self.ask(sender, call).await {
-                    Err(LinkError::Broke { .. }) => {}
+        let pool = self.pool().pop().filter(SendRequest::is_ready);
+        let attempt = async {
+            if let Some(sender) = pool {
+                match self.send_request(sender, call).await {
+                    Err(MasterApiError::ConnectionLost { .. }) => {}
                     answered => return answered,
                 }
             }
-            self.ask(self.connect().await?, call).await
+            self.send_request(self.connect().await?, call).await
         };
-        tokio::time::timeout(call.time, both).await.map_err(late)?
+        tokio::time::timeout(call.timeout, attempt).await.map_err(timed_out)?
     }
 
-    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, LinkError> {
+    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, MasterApiError> {
         let node = || self.node.clone();
         let server = ServerName::try_from(node_dns(&self.node));
-        let server = server.map_err(|source| LinkError::Call { node: node(), source: source.into() })?;
+        let server = server
+            .map_err(|source| MasterApiError::InvalidRequest { node: node(), source: source.into() })?;
         let connected = async {
-            let stream =
-                self.dial.dial().await.map_err(|source| LinkError::Unreachable { node: node(), source })?;
+            let stream = self
+                .dial
+                .dial()
+                .await
+                .map_err(|source| MasterApiError::Unreachable { node: node(), source })?;
             let session = TlsConnector::from(self.tls.config()).connect(server, stream).await;
-            session.map_err(|source| LinkError::of_handshake(&self.node, source))
+            session.map_err(|source| MasterApiError::from_handshake(&self.node, source))
         };
-        let late = |_| LinkError::TimedOut { node: node(), after: self.connect };
-        let session = tokio::time::timeout(self.connect, connected).await.map_err(late)??;
+        let timed_out = |_| MasterApiError::TimedOut { node: node(), after: self.connect_timeout };
+        let session = tokio::time::timeout(self.connect_timeout, connected).await.map_err(timed_out)??;
         let (sender, connection) = http1::handshake(TokioIo::new(session))
             .await
-            .map_err(|source| LinkError::of_connection(&self.node, source))?;
-        // It ends when the sender is dropped; its error reaches the one who waits for an answer.
+            .map_err(|source| MasterApiError::from_connection(&self.node, source))?;
+        // The task ends when the sender is dropped. Connection errors are reported through the pending
+        // request.
         tokio::spawn(async { drop(connection.await) });
         Ok(sender)
     }
 
-    async fn ask(&self, mut sender: SendRequest<Full<Bytes>>, call: &Call) -> Result<Bytes, LinkError> {
+    async fn send_request(
+        &self,
+        mut sender: SendRequest<Full<Bytes>>,
+        call: &Call,
+    ) -> Result<Bytes, MasterApiError> {
         let mut request =
             Request::builder().method(&call.method).uri(&call.path).header(HOST, node_dns(&self.node));
         if call.body.is_some() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
         let request = request.body(Full::new(call.body.clone().unwrap_or_default()));
-        let request =
-            request.map_err(|source| LinkError::Call { node: self.node.clone(), source: source.into() })?;
-        let broke = |source| LinkError::of_connection(&self.node, source);
+        let request = request.map_err(|source| MasterApiError::InvalidRequest {
+            node: self.node.clone(),
+            source: source.into(),
+        })?;
+        let broke = |source| MasterApiError::from_connection(&self.node, source);
         let (head, mut incoming) = sender.send_request(request).await.map_err(broke)?.into_parts();
         let mut body = BytesMut::new();
         while let Some(frame) = incoming.frame().await {
             let frame = frame.map_err(broke)?;
             let Some(data) = frame.data_ref() else { continue };
-            if body.len() + data.len() > ANSWER {
-                return Err(LinkError::TooLarge { node: self.node.clone(), cap: ANSWER });
+            if body.len() + data.len() > MAX_RESPONSE_BYTES {
+                return Err(MasterApiError::TooLarge { node: self.node.clone(), cap: MAX_RESPONSE_BYTES });
             }
             body.extend_from_slice(data);
         }
-        let mut kept = self.kept();
-        if kept.len() < KEPT {
-            kept.push(sender);
+        let mut pool = self.pool();
+        if pool.len() < POOL_SIZE {
+            pool.push(sender);
         }
-        drop(kept);
-        self.good(head.status, body.freeze())
+        drop(pool);
+        self.check_status(head.status, body.freeze())
     }
 
-    fn good(&self, status: StatusCode, body: Bytes) -> Result<Bytes, LinkError> {
+    fn check_status(&self, status: StatusCode, body: Bytes) -> Result<Bytes, MasterApiError> {
         if status.is_success() {
             return Ok(body);
         }
-        let said = serde_json::from_slice(&body).map(|said: WireError| said.error);
-        let error = said.unwrap_or_else(|_| "(nothing else)".to_owned());
-        Err(LinkError::Refused { node: self.node.clone(), status: status.as_u16(), error })
+        let message = serde_json::from_slice(&body).map(|message: WireError| message.error);
+        let error = message.unwrap_or_else(|_| "(no details)".to_owned());
+        Err(MasterApiError::Refused { node: self.node.clone(), status: status.as_u16(), error })
     }
 
-    fn understood<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, LinkError> {
-        serde_json::from_slice(body).map_err(|source| LinkError::Answer { node: self.node.clone(), source })
+    fn parse_response<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, MasterApiError> {
+        serde_json::from_slice(body)
+            .map_err(|source| MasterApiError::InvalidResponse { node: self.node.clone(), source })
     }
 
-    fn unwritten(&self, source: serde_json::Error) -> LinkError {
-        LinkError::Call { node: self.node.clone(), source: source.into() }
+    fn serialize_error(&self, source: serde_json::Error) -> MasterApiError {
+        MasterApiError::InvalidRequest { node: self.node.clone(), source: source.into() }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Vec<SendRequest<Full<Bytes>>>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pool(&self) -> MutexGuard<'_, Vec<SendRequest<Full<Bytes>>>> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// JSON lists of about [`BATCH`] bytes each.
+/// Splits `items` into JSON arrays of about [`BATCH_BYTES`] bytes each.
 fn batches<T: Serialize>(items: &[T]) -> Result<Vec<Bytes>, serde_json::Error> {
     let mut done = Vec::new();
     let mut open = Vec::new();
     for item in items {
         let text = serde_json::to_vec(item)?;
-        if !open.is_empty() && open.len() + text.len() > BATCH {
+        if !open.is_empty() && open.len() + text.len() > BATCH_BYTES {
             open.push(b']');
             done.push(Bytes::from(std::mem::take(&mut open)));
         }
@@ -327,10 +354,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_hold_everything_in_order_and_stay_small() {
+    fn batches_preserve_order_and_respect_the_size_limit() {
         let items: Vec<String> = (0..100).map(|number| format!("{number}{}", "x".repeat(100_000))).collect();
         let batches = batches(&items).unwrap();
-        assert!(batches.len() > 3 && batches.iter().all(|batch| batch.len() < BATCH + 200_000));
+        assert!(batches.len() > 3 && batches.iter().all(|batch| batch.len() < BATCH_BYTES + 200_000));
         let read: Vec<String> =
             batches.iter().flat_map(|batch| serde_json::from_slice::<Vec<String>>(batch).unwrap()).collect();
         assert_eq!(read, items);

@@ -3,5 +3,5 @@
 mod error;
 mod master;
 
-pub use error::{LinkClass, LinkError};
-pub use master::{ClientTls, Dial, Direct, MasterClient, Stream};
+pub use error::{MasterApiError, MasterApiErrorKind};
+pub use master::{ClientTls, Dial, DirectDialer, MasterClient, Stream};

@@ -1,18 +1,19 @@
-//! Deciding about nodes that ask to join through a master.
+//! Approves or rejects join requests that nodes send through a master.
 
 use std::sync::Arc;
 
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::trust::JoinRequest;
-use castrum_model::wire::{JoinAnswer, JoinDecision};
-use castrum_provider::News;
+use castrum_model::wire::{JoinDecision, JoinResponse};
+use castrum_provider::FleetEvent;
 
-use super::Shared;
-use crate::keyring::EnrolError;
+use super::FleetShared;
+use crate::keyring::EnrollError;
 use crate::text::chain;
 
-/// Decides about each request. A node whose keyring entry cannot be read just now is left to ask again.
-pub(super) async fn decide(shared: &Arc<Shared>, requests: Vec<JoinRequest>) -> Vec<JoinDecision> {
+/// Decides each join request. A request gets no decision if the keyring cannot be read; the node then
+/// retries.
+pub(super) async fn decide(shared: &Arc<FleetShared>, requests: Vec<JoinRequest>) -> Vec<JoinDecision> {
     let mut decisions = Vec::new();
     for request in requests {
         let node = request.statement.node.clone();
@@ -23,29 +24,30 @@ pub(super) async fn decide(shared: &Arc<Shared>, requests: Vec<JoinRequest>) -> 
         };
         let Ok(Some(answer)) = answer else { continue };
         let news = match &answer {
-            JoinAnswer::Refused { reason } => News::Refused(node.clone(), reason.clone()),
-            JoinAnswer::Admitted { .. } | JoinAnswer::Pending => News::Admitted(node.clone()),
+            JoinResponse::Refused { reason } => FleetEvent::Refused(node.clone(), reason.clone()),
+            JoinResponse::Approved { .. } | JoinResponse::Pending => FleetEvent::Admitted(node.clone()),
         };
-        let _ = shared.tell.send(news);
-        decisions.push(JoinDecision { node, csr, answer });
+        let _ = shared.updates_sender.send(news);
+        decisions.push(JoinDecision { node, csr, response: answer });
     }
     decisions
 }
 
-fn admit(shared: &Shared, request: &JoinRequest) -> Option<JoinAnswer> {
+fn admit(shared: &FleetShared, request: &JoinRequest) -> Option<JoinResponse> {
     let node: &NodeName = &request.statement.node;
-    let refuse = |reason: String| Some(JoinAnswer::Refused { reason });
-    // Where its machine is, the places told; until they have, the node asks again.
-    let reach = shared.reach_of(node)?;
+    let refuse = |reason: String| Some(JoinResponse::Refused { reason });
+    // The node's address comes from the provider. Until it is known, the node retries.
+    let reach = shared.endpoint_of(node)?;
     match shared.trust.admit(request, reach.role, reach.peer.address) {
-        Ok(certificate) => Some(JoinAnswer::Admitted { certificate }),
-        Err(EnrolError::Keyring(error)) => {
-            tracing::warn!(%node, error = chain(&error), "the keyring cannot be used");
+        Ok(certificate) => Some(JoinResponse::Approved { certificate }),
+        Err(EnrollError::Keyring(error)) => {
+            tracing::warn!(%node, error = chain(&error), "failed to access the keyring");
             None
         }
-        // The one who made the machine may be at work beside us, and knows it: a refusal would cost the node its pause.
-        Err(error @ EnrolError::Unknown(_)) => {
-            tracing::warn!(%node, error = chain(&error), "it asks to join, and is left to whoever made it");
+        // A concurrent run may have created this machine and can approve it. A rejection would make the node
+        // back off.
+        Err(error @ EnrollError::Unknown(_)) => {
+            tracing::warn!(%node, error = chain(&error), "ignoring a join request from an unknown node; the run that created it may approve it");
             None
         }
         Err(error) => refuse(chain(&error)),

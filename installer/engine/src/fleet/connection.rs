@@ -1,9 +1,9 @@
 //! The connection to one master: a long-lived watch on its API, and a client for publishing manifests.
 //!
 //! ```text
-//! connect (directly, else through SSH) ──▶ watch(after) ──▶ news, join requests ──▶ watch(after) ...
+//! connect (directly, else through SSH) ──▶ watch(after) ──▶ updates, join requests ──▶ watch(after) ...
 //!    ▲                                        │ failed
-//!    └──────── pause 0.2 s, growing to 2 s ◀──┘
+//!    └───── back off 0.2 s, growing to 2 s ◀──┘
 //! ```
 
 use std::collections::BTreeMap;
@@ -19,194 +19,198 @@ use castrum_model::manifest::{Manifest, SignedManifest};
 use castrum_model::names::NodeName;
 use castrum_model::network::AGENT_PORT;
 use castrum_model::trust::JoinRequest;
-use castrum_model::wire::WatchAnswer;
-use castrum_provider::{Failure, FailureClass, News, Reach};
+use castrum_model::wire::WatchResponse;
+use castrum_provider::{Failure, FailureClass, FleetEvent, NodeEndpoint};
 use futures_util::future::join_all;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{Shared, admit};
-use crate::client::{Dial, Direct, LinkError, MasterClient, Stream};
+use super::{FleetShared, admit};
+use crate::client::{Dial, DirectDialer, MasterApiError, MasterClient, Stream};
 use crate::text::chain;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// A master that takes longer is stuck; it gets its manifests when it is back, and nobody waits for it.
-pub(super) const PUBLISH: Duration = Duration::from_secs(5);
-/// But for what many bytes take on a slow way: so many go in a second.
-const A_SECOND: usize = 256 << 10;
-const CONNECT: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// A master that takes longer counts as down. It receives the manifests when it reconnects, so the run does
+/// not wait.
+pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The assumed speed of a slow link. The publish timeout grows with the payload at this rate.
+const MIN_BYTES_PER_SECOND: usize = 256 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Contact to one master, kept up until it is dropped.
-pub(super) struct Contact {
-    reach: Reach,
-    line: Line,
-    tried: watch::Receiver<bool>,
+/// A connection to one master, which reconnects until it is dropped.
+pub(super) struct MasterConnection {
+    reach: NodeEndpoint,
+    handle: MasterHandle,
+    attempted: watch::Receiver<bool>,
     up: Arc<AtomicBool>,
-    hurry: Arc<Notify>,
+    retry_now: Arc<Notify>,
     task: JoinHandle<()>,
 }
 
-/// What sending something to a master needs.
+/// A cloneable handle for sending requests to one master.
 #[derive(Clone)]
-pub(super) struct Line {
-    shared: Arc<Shared>,
+pub(super) struct MasterHandle {
+    shared: Arc<FleetShared>,
     client: Arc<MasterClient>,
     up: Arc<AtomicBool>,
 }
 
-/// The way to a master's API: directly, else through SSH.
-struct Way {
-    shared: Arc<Shared>,
-    reach: Reach,
+/// Dials a master's API directly, and falls back to an SSH tunnel.
+struct FallbackDialer {
+    shared: Arc<FleetShared>,
+    reach: NodeEndpoint,
 }
 
 #[async_trait]
-impl Dial for Way {
+impl Dial for FallbackDialer {
     async fn dial(&self) -> io::Result<Box<dyn Stream>> {
         let address = SocketAddr::new(self.reach.address, AGENT_PORT);
-        let error = match timeout(CONNECT, Direct(address).dial()).await {
+        let error = match timeout(CONNECT_TIMEOUT, DirectDialer(address).dial()).await {
             Ok(Ok(stream)) => return Ok(stream),
-            // The machine answers, and its agent does not run yet: no other way would help.
+            // The machine is reachable but its agent is not running yet, so a tunnel would not help.
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Err(error),
             Ok(Err(error)) => error,
             Err(_) => ErrorKind::TimedOut.into(),
         };
         let Ok(session) = self.shared.session(&self.reach).await else { return Err(error) };
-        let tunnel = session.tunnel("127.0.0.1", AGENT_PORT, CONNECT).await.map_err(io::Error::other)?;
+        let tunnel =
+            session.tunnel("127.0.0.1", AGENT_PORT, CONNECT_TIMEOUT).await.map_err(io::Error::other)?;
         Ok(Box::new(tunnel))
     }
 }
 
-impl Contact {
-    pub(super) fn begin(shared: Arc<Shared>, reach: Reach) -> Self {
-        let (tell_tried, tried) = watch::channel(false);
-        let (hurry, up) = (Arc::new(Notify::new()), Arc::new(AtomicBool::new(false)));
-        let way = Way { shared: Arc::clone(&shared), reach: reach.clone() };
-        let client = MasterClient::new(reach.peer.name.clone(), Arc::new(way), shared.tls.clone());
-        let line = Line { shared, client: Arc::new(client), up: Arc::clone(&up) };
-        let task = tokio::spawn(keep(line.clone(), tell_tried, Arc::clone(&hurry)));
-        Self { reach, line, tried, up, hurry, task }
+impl MasterConnection {
+    pub(super) fn spawn(shared: Arc<FleetShared>, reach: NodeEndpoint) -> Self {
+        let (attempted_sender, attempted) = watch::channel(false);
+        let (retry_now, up) = (Arc::new(Notify::new()), Arc::new(AtomicBool::new(false)));
+        let dialer = FallbackDialer { shared: Arc::clone(&shared), reach: reach.clone() };
+        let client = MasterClient::new(reach.peer.name.clone(), Arc::new(dialer), shared.tls.clone());
+        let handle = MasterHandle { shared, client: Arc::new(client), up: Arc::clone(&up) };
+        let task = tokio::spawn(watch_loop(handle.clone(), attempted_sender, Arc::clone(&retry_now)));
+        Self { reach, handle, attempted, up, retry_now, task }
     }
 
-    pub(super) fn reach(&self) -> &Reach {
+    pub(super) fn reach(&self) -> &NodeEndpoint {
         &self.reach
     }
 
-    /// The line to it, if it answered the last time.
-    pub(super) fn line(&self) -> Option<Line> {
-        self.up.load(Ordering::Relaxed).then(|| self.line.clone())
+    /// Returns a handle if the last call to the master succeeded.
+    pub(super) fn handle(&self) -> Option<MasterHandle> {
+        self.up.load(Ordering::Relaxed).then(|| self.handle.clone())
     }
 
-    /// Waits until the first try has ended, either way.
-    pub(super) fn tried(&self) -> impl Future<Output = ()> + use<> {
-        let mut tried = self.tried.clone();
+    /// Waits until the first connection attempt has succeeded or failed.
+    pub(super) fn attempted(&self) -> impl Future<Output = ()> + use<> {
+        let mut attempted = self.attempted.clone();
         async move {
-            let _ = tried.wait_for(|tried| *tried).await;
+            let _ = attempted.wait_for(|attempted| *attempted).await;
         }
     }
 
-    /// Tries again at once.
-    pub(super) fn hurry(&self) {
-        self.hurry.notify_one();
+    /// Skips the current backoff and reconnects immediately.
+    pub(super) fn retry_now(&self) {
+        self.retry_now.notify_one();
     }
 }
 
-impl Drop for Contact {
+impl Drop for MasterConnection {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn keep(line: Line, tried: watch::Sender<bool>, hurry: Arc<Notify>) {
-    let mut pause = FIRST_PAUSE;
+async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_now: Arc<Notify>) {
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         let mut after = 0;
         loop {
-            match line.client.watch(after).await {
+            match handle.client.watch(after).await {
                 Ok(answer) => {
-                    pause = FIRST_PAUSE;
-                    // It did not take what was published meanwhile: it is looked at as one that comes back.
-                    if after != 0 && !line.up.swap(true, Ordering::Relaxed) {
+                    backoff = INITIAL_BACKOFF;
+                    // A publish to this master failed in the meantime. Restart the watch so that the master
+                    // catches up.
+                    if after != 0 && !handle.up.swap(true, Ordering::Relaxed) {
                         after = 0;
                         continue;
                     }
                     if after == 0 {
-                        line.catch_up(&answer).await;
+                        handle.catch_up(&answer).await;
                     }
                     after = answer.cursor;
-                    line.up.store(true, Ordering::Relaxed);
-                    let taken = line.take(answer).await;
-                    tried.send_replace(true);
-                    if let Err(error) = taken {
-                        tracing::debug!(master = %line.client.node(), error = chain(&error), "not all was heard");
+                    handle.up.store(true, Ordering::Relaxed);
+                    let handled = handle.handle_watch_response(answer).await;
+                    attempted.send_replace(true);
+                    if let Err(error) = handled {
+                        tracing::debug!(master = %handle.client.node(), error = chain(&error), "failed to process a watch response");
                         break;
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(master = %line.client.node(), error = chain(&error), "no contact");
+                    tracing::debug!(master = %handle.client.node(), error = chain(&error), "watch failed");
                     break;
                 }
             }
         }
-        line.up.store(false, Ordering::Relaxed);
-        tried.send_replace(true);
-        let _ = timeout(pause, hurry.notified()).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        handle.up.store(false, Ordering::Relaxed);
+        attempted.send_replace(true);
+        let _ = timeout(backoff, retry_now.notified()).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
-impl Line {
+impl MasterHandle {
     /// The master's API.
     pub(super) fn client(&self) -> &MasterClient {
         &self.client
     }
 
-    /// Gives a master that was away what was published meanwhile.
-    async fn catch_up(&self, answer: &WatchAnswer) {
+    /// Sends a reconnected master the manifests that it missed.
+    async fn catch_up(&self, answer: &WatchResponse) {
         let missed: Vec<SignedManifest> = {
             let latest = self.shared.latest.lock().unwrap_or_else(PoisonError::into_inner);
             let newer = |signed: &&SignedManifest| {
-                answer.published.get(&signed.node).is_none_or(|held| held.generation < signed.generation)
+                answer.published.get(&signed.node).is_none_or(|stored| stored.generation < signed.generation)
             };
             latest.values().filter(newer).cloned().collect()
         };
         if !missed.is_empty()
             && let Err(error) = self.client.publish(&missed).await
         {
-            tracing::warn!(master = %self.client.node(), error = chain(&error), "manifests were not taken");
+            tracing::warn!(master = %self.client.node(), error = chain(&error), "failed to publish missed manifests");
         }
     }
 
-    /// What the master is to be itself; `None` where it does not tell, or this version does not understand it.
-    async fn held(&self) -> Result<Option<Manifest>, LinkError> {
+    /// Fetches the master's own manifest. Returns `None` if the master refuses or the manifest cannot be
+    /// verified or parsed.
+    async fn own_manifest(&self) -> Result<Option<Manifest>, MasterApiError> {
         match self.client.manifest(self.client.node()).await {
-            Ok(signed) => Ok(self.shared.trust.understood(&signed)),
-            Err(LinkError::Refused { .. }) => Ok(None),
+            Ok(signed) => Ok(self.shared.trust.verify_manifest(&signed)),
+            Err(MasterApiError::Refused { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn take(&self, answer: WatchAnswer) -> Result<(), LinkError> {
-        let tell = |news| {
-            let _ = self.shared.tell.send(news);
+    async fn handle_watch_response(&self, answer: WatchResponse) -> Result<(), MasterApiError> {
+        let notify = |news| {
+            let _ = self.shared.updates_sender.send(news);
         };
-        let spread = || self.shared.spread.lock().unwrap_or_else(PoisonError::into_inner);
+        let distribution = || self.shared.distribution.lock().unwrap_or_else(PoisonError::into_inner);
         let own = answer.published.contains_key(self.client.node());
         for (node, published) in answer.published {
-            spread().holds(self.client.node(), &node, published.generation);
-            tell(News::Published(node, published));
+            distribution().record_stored(self.client.node(), &node, published.generation);
+            notify(FleetEvent::Published(node, published));
         }
-        for heard in answer.statuses {
-            spread().took(&heard.status.node, heard.status.generation);
-            tell(News::Status(Box::new(heard.status), heard.age_ms));
+        for heartbeat in answer.statuses {
+            distribution().record_applied(&heartbeat.status.node, heartbeat.status.generation);
+            notify(FleetEvent::Status(Box::new(heartbeat.status), heartbeat.age_ms));
         }
         if !answer.joins.is_empty() {
             self.admit(answer.joins).await;
         }
-        if own && let Some(manifest) = self.held().await? {
-            tell(News::Holds(Arc::new(manifest)));
+        if own && let Some(manifest) = self.own_manifest().await? {
+            notify(FleetEvent::MasterManifest(Arc::new(manifest)));
         }
         Ok(())
     }
@@ -214,44 +218,47 @@ impl Line {
     async fn admit(&self, joins: Vec<JoinRequest>) {
         let decisions = admit::decide(&self.shared, joins).await;
         if let Err(error) = self.client.decide_joins(&decisions).await {
-            tracing::warn!(master = %self.client.node(), error = chain(&error), "join decisions were not taken");
+            tracing::warn!(master = %self.client.node(), error = chain(&error), "failed to send join decisions");
         }
     }
 }
 
-/// Gives manifests to every master that answers. Those that do not get them when they are back.
+/// Publishes manifests to every reachable master. The other masters receive them when they reconnect.
 pub(super) async fn publish(
-    shared: &Shared,
-    lines: Vec<Line>,
+    shared: &FleetShared,
+    handles: Vec<MasterHandle>,
     manifests: &[SignedManifest],
 ) -> Result<BTreeMap<NodeName, String>, Failure> {
     let bytes: usize = manifests.iter().map(|signed| signed.manifest.len()).sum();
-    let patience = PUBLISH + Duration::from_secs((bytes / A_SECOND) as u64);
-    let sends = lines.iter().map(|line| async move {
-        let sent = match timeout(patience, line.client.publish(manifests)).await {
+    let time_limit = PUBLISH_TIMEOUT + Duration::from_secs((bytes / MIN_BYTES_PER_SECOND) as u64);
+    let sends = handles.iter().map(|handle| async move {
+        let sent = match timeout(time_limit, handle.client.publish(manifests)).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error)) => Err(chain(&error)),
-            Err(_) => Err(format!("{} does not answer", line.client.node())),
+            Err(_) => Err(format!("{} did not respond", handle.client.node())),
         };
         if sent.is_err() {
-            line.up.store(false, Ordering::Relaxed);
+            handle.up.store(false, Ordering::Relaxed);
         }
         sent
     });
     let mut refused = BTreeMap::new();
-    let (mut taken, mut failure) = (false, None);
+    let (mut accepted, mut failure) = (false, None);
     for answer in join_all(sends).await {
         match answer {
             Ok(answer) => {
-                taken = true;
+                accepted = true;
                 refused.extend(answer.refused);
             }
             Err(error) => failure = Some(error),
         }
     }
-    if !taken {
-        let why = failure.unwrap_or_else(|| "none answers yet".to_owned());
-        return Err(Failure::new(FailureClass::Transient, format!("no master takes manifests: {why}")));
+    if !accepted {
+        let reason = failure.unwrap_or_else(|| "no master is reachable yet".to_owned());
+        return Err(Failure::new(
+            FailureClass::Transient,
+            format!("failed to publish manifests to any master: {reason}"),
+        ));
     }
     let mut latest = shared.latest.lock().unwrap_or_else(PoisonError::into_inner);
     for signed in manifests.iter().filter(|signed| !refused.contains_key(&signed.node)) {

@@ -1,11 +1,12 @@
-//! Enrolling over SSH: bring the agent, have it prove its token, hand it its certificate, start it.
+//! Enrolls a node over SSH: uploads the agent, verifies its join token, installs its certificate and starts
+//! it.
 //!
 //! ```text
-//! survey ──▶ program missing or other? upload ──▶ boot.json, unit, token ──▶ certificate missing? prepare, admit, accept ──▶ start
-//!                                                                            another was signed since? renew ─────────────────┘
+//! inspect ──▶ upload the agent if it differs ──▶ boot.json, unit, token ──▶ no certificate: prepare, admit, accept ──▶ start
+//!                                                                           outdated certificate: renew ──────────────┘
 //! ```
 //!
-//! Every step finds what an earlier try left. Secrets travel on standard input only.
+//! Every step is idempotent. Secrets are passed only on standard input.
 
 use std::time::Duration;
 
@@ -14,16 +15,16 @@ use castrum_model::boot::{AGENT_FILE, AGENT_UNIT_FILE, BOOT_FILE, TOKEN_FILE};
 use castrum_model::manifest::PKI_DIR;
 use castrum_model::names::Digest;
 use castrum_model::trust::JoinRequest;
-use castrum_provider::{Enrollment, Failure, FailureClass, News};
+use castrum_provider::{Enrollment, Failure, FailureClass, FleetEvent};
 use castrum_transport::{Limits, Session, Stdin};
 
-use super::Shared;
+use super::FleetShared;
 use super::login::classify;
-use crate::keyring::trust::Boot;
+use crate::keyring::trust::BootConfigParams;
 use crate::text::denied;
 
-pub(super) const COMMAND: Duration = Duration::from_mins(1);
-const UPLOAD: Duration = Duration::from_mins(10);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
+const UPLOAD_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Restarts the agent. If it has been crashing since an earlier enrollment and still does, prints the end of its journal.
 const START_AGENT: &str = r#"set -e
@@ -43,63 +44,68 @@ for _ in $(seq $seconds); do
     fi
 done"#;
 
-pub(super) async fn enroll(shared: &Shared, enrollment: &Enrollment) -> Result<(), Failure> {
-    let session = shared.session(&enrollment.reach).await?;
-    let node = Node { shared, enrollment, session };
-    let survey = node.survey().await?;
-    if survey.agent != enrollment.agent.digest.as_str() {
+pub(super) async fn enroll(shared: &FleetShared, enrollment: &Enrollment) -> Result<(), Failure> {
+    let session = shared.session(&enrollment.endpoint).await?;
+    let node = EnrollSession { shared, enrollment, session };
+    let installed = node.inspect().await?;
+    if installed.agent != enrollment.agent.digest.as_str() {
         node.upload_agent().await?;
     }
-    node.configure(&survey).await?;
-    if survey.certificate.is_none() {
+    node.configure(&installed).await?;
+    if installed.certificate.is_none() {
         node.admit("").await?;
     } else {
-        node.renew(&survey).await?;
+        node.renew(&installed).await?;
     }
     node.start().await
 }
 
-/// A machine that is worked on.
-pub(super) struct Node<'a> {
-    pub(super) shared: &'a Shared,
+/// An SSH session to a node that is being enrolled.
+pub(super) struct EnrollSession<'a> {
+    pub(super) shared: &'a FleetShared,
     pub(super) enrollment: &'a Enrollment,
     pub(super) session: Session,
 }
 
-/// What is on the machine already.
-pub(super) struct Survey {
+/// The Castrum files that already exist on a machine.
+pub(super) struct InstalledFiles {
     pub(super) agent: String,
-    /// The digest of the file with the certificate.
+    /// The digest of the certificate file.
     certificate: Option<String>,
     token: bool,
 }
 
-impl Node<'_> {
-    pub(super) async fn root(
+impl EnrollSession<'_> {
+    pub(super) async fn run_as_root(
         &self,
         script: &str,
         stdin: impl Into<Stdin>,
         deadline: Duration,
     ) -> Result<Vec<u8>, Failure> {
-        let booting = self.enrollment.reach.existing.is_none();
+        let booting = self.enrollment.endpoint.existing.is_none();
         let failed = |error| classify(&error, booting);
         let command = self.session.as_root(script).map_err(failed)?;
-        let output = self.session.check(&command, stdin, &Limits::within(deadline)).await.map_err(failed)?;
+        let output =
+            self.session.check(&command, stdin, &Limits::time_limit(deadline)).await.map_err(failed)?;
         Ok(output.stdout.to_vec())
     }
 
-    pub(super) async fn survey(&self) -> Result<Survey, Failure> {
+    pub(super) async fn inspect(&self) -> Result<InstalledFiles, Failure> {
         let script = format!(
             "sha256sum {AGENT_FILE} 2>/dev/null | cut -c1-64; echo; \
              test -s {PKI_DIR}/node.crt && echo certificate $(sha256sum {PKI_DIR}/node.crt | cut -c1-64); test -s {TOKEN_FILE} && echo token; true"
         );
-        let answer = self.root(&script, "", COMMAND).await?;
+        let answer = self.run_as_root(&script, "", COMMAND_TIMEOUT).await?;
         let text = String::from_utf8_lossy(&answer);
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty()).peekable();
         let agent = lines.next_if(|line| line.len() == 64).unwrap_or_default().to_owned();
         let rest: Vec<&str> = lines.collect();
         let certificate = rest.iter().find_map(|line| line.strip_prefix("certificate "));
-        Ok(Survey { agent, certificate: certificate.map(str::to_owned), token: rest.contains(&"token") })
+        Ok(InstalledFiles {
+            agent,
+            certificate: certificate.map(str::to_owned),
+            token: rest.contains(&"token"),
+        })
     }
 
     pub(super) async fn upload_agent(&self) -> Result<(), Failure> {
@@ -114,20 +120,21 @@ impl Node<'_> {
              chmod 755 {AGENT_FILE}.new; mv -f {AGENT_FILE}.new {AGENT_FILE}",
             dir = AGENT_FILE.rsplit_once('/').map_or("/", |(dir, _)| dir),
         );
-        self.root(&script, Stdin::reader(file), UPLOAD).await.map(drop)
+        self.run_as_root(&script, Stdin::reader(file), UPLOAD_TIMEOUT).await.map(drop)
     }
 
-    /// Writes what the agent must know. A machine that had no boot data is given its token here.
-    async fn configure(&self, survey: &Survey) -> Result<(), Failure> {
-        let Enrollment { reach, masters, agent } = self.enrollment;
+    /// Writes the agent's boot config and systemd unit. An existing host has no user data, so it also gets
+    /// its join token here.
+    async fn configure(&self, installed: &InstalledFiles) -> Result<(), Failure> {
+        let Enrollment { endpoint: reach, masters, agent } = self.enrollment;
         let node = &reach.peer.name;
         let trust = &self.shared.trust;
-        if survey.certificate.is_none() && !survey.token {
+        if installed.certificate.is_none() && !installed.token {
             if reach.existing.is_none() {
                 let message =
                     format!("{node} has lost its join token, and no certificate has been issued to it");
                 return Err(Failure::new(FailureClass::Denied, message).with_hint(
-                    "remove its machine at the place that it is in; the next apply makes it anew",
+                    "delete the machine at its provider; the next `castrum apply` re-creates it",
                 ));
             }
             let offered = trust.offer(std::slice::from_ref(node)).map_err(|error| denied(&error))?;
@@ -135,16 +142,16 @@ impl Node<'_> {
                 self.write_file(TOKEN_FILE, 600, token.expose().as_str()).await?;
             }
         }
-        let enrolment = trust.enrolment(node).map_err(|error| denied(&error))?;
+        let enrolment = trust.enrollment(node).map_err(|error| denied(&error))?;
         let enrolment = enrolment.ok_or_else(|| {
-            Failure::new(FailureClass::Denied, format!("the keyring knows nothing of {node}"))
+            Failure::new(FailureClass::Denied, format!("the keyring has no entry for {node}"))
                 .with_hint("if it joined with a keyring that was lost, run `castrum recover`")
         })?;
-        let boot = trust.boot_config(Boot {
+        let boot = trust.boot_config(BootConfigParams {
             cluster: &self.shared.cluster,
             node,
             role: reach.role,
-            enrolment: &enrolment,
+            enrollment: &enrolment,
             masters: masters.clone(),
             agent: &agent.digest,
         });
@@ -157,48 +164,54 @@ impl Node<'_> {
         let script = format!(
             "set -e; umask 077; mkdir -p {dir}; cat > {path}.new; chmod {mode} {path}.new; mv -f {path}.new {path}"
         );
-        self.root(&script, text, COMMAND).await.map(drop)
+        self.run_as_root(&script, text, COMMAND_TIMEOUT).await.map(drop)
     }
 
-    /// Admits what the agent has prepared; `under` are words for the agent that say where.
-    pub(super) async fn admit(&self, under: &str) -> Result<(), Failure> {
-        let Enrollment { reach, .. } = self.enrollment;
-        let answer = self.root(&format!("{AGENT_FILE} {under}join prepare"), "", COMMAND).await?;
+    /// Approves the agent's join request and installs the certificate. `extra_args` go before the agent's
+    /// subcommand.
+    pub(super) async fn admit(&self, extra_args: &str) -> Result<(), Failure> {
+        let Enrollment { endpoint: reach, .. } = self.enrollment;
+        let answer =
+            self.run_as_root(&format!("{AGENT_FILE} {extra_args}join prepare"), "", COMMAND_TIMEOUT).await?;
         let request: JoinRequest = serde_json::from_slice(&answer).map_err(|error| {
-            Failure::new(FailureClass::Invalid, format!("the agent's join request cannot be read: {error}"))
+            Failure::new(FailureClass::Invalid, format!("failed to parse the agent's join request: {error}"))
         })?;
         if request.statement.node != reach.peer.name {
-            let message =
-                format!("the machine of {} says that it is {}", reach.peer.name, request.statement.node);
-            return Err(Failure::new(FailureClass::NotOurs, message));
+            let message = format!(
+                "the machine for {} identifies itself as {}",
+                reach.peer.name, request.statement.node
+            );
+            return Err(Failure::new(FailureClass::NotOwned, message));
         }
         let admitted = self.shared.trust.admit(&request, reach.role, reach.peer.address);
         let certificate = admitted.map_err(|error| denied(&error))?;
-        self.root(&format!("{AGENT_FILE} {under}join accept"), certificate, COMMAND).await?;
-        let _ = self.shared.tell.send(News::Admitted(reach.peer.name.clone()));
+        self.run_as_root(&format!("{AGENT_FILE} {extra_args}join accept"), certificate, COMMAND_TIMEOUT)
+            .await?;
+        let _ = self.shared.updates_sender.send(FleetEvent::Admitted(reach.peer.name.clone()));
         Ok(())
     }
 
-    /// Hands over the certificate that was signed last, if it is another than the node has: who shows one that has ended is
-    /// heard by nobody, and gets no manifest that would bring it.
-    async fn renew(&self, survey: &Survey) -> Result<(), Failure> {
-        let node = &self.enrollment.reach.peer.name;
-        let Some(newest) = self.shared.trust.renewed(node).map_err(|error| denied(&error))? else {
+    /// Installs the most recently issued certificate if the node has a different one. A node with an expired
+    /// certificate cannot reach the masters, so it cannot get the new one from a manifest.
+    async fn renew(&self, installed: &InstalledFiles) -> Result<(), Failure> {
+        let node = &self.enrollment.endpoint.peer.name;
+        let Some(newest) = self.shared.trust.renewed_certificate(node).map_err(|error| denied(&error))?
+        else {
             return Ok(());
         };
-        if survey.certificate.as_deref() == Some(Digest::of(newest.as_bytes()).as_str()) {
+        if installed.certificate.as_deref() == Some(Digest::of(newest.as_bytes()).as_str()) {
             return Ok(());
         }
-        self.root(&format!("{AGENT_FILE} join renew"), newest, COMMAND).await.map(drop)
+        self.run_as_root(&format!("{AGENT_FILE} join renew"), newest, COMMAND_TIMEOUT).await.map(drop)
     }
 
     async fn start(&self) -> Result<(), Failure> {
-        let output = self.root(START_AGENT, "", COMMAND).await?;
+        let output = self.run_as_root(START_AGENT, "", COMMAND_TIMEOUT).await?;
         let log = String::from_utf8_lossy(&output);
         if log.trim().is_empty() {
             return Ok(());
         }
-        let node = &self.enrollment.reach.peer.name;
+        let node = &self.enrollment.endpoint.peer.name;
         let log = log.lines().collect::<Vec<_>>().join("; ");
         Err(Failure::new(FailureClass::Invalid, format!("the agent on {node} keeps crashing: {log}"))
             .with_hint(format!("see `castrum node logs {node} agent`")))

@@ -1,8 +1,8 @@
-//! Logging in to a node: which way, as whom, and by what its host key is accepted.
+//! Logs in to nodes over SSH: chooses the route, the user and the host key policy.
 //!
 //! ```text
-//! here ──▶ node                    whoever has an address that is reached from here
-//! here ──▶ master ──▶ node         a private agent behind masters, by the same key
+//! CLI ──▶ node                    a directly reachable node
+//! CLI ──▶ master ──▶ node         an agent node with only a private address, using the same key
 //! ```
 
 use std::collections::BTreeSet;
@@ -15,22 +15,22 @@ use castrum_model::boot::LOGIN_USER;
 use castrum_model::names::{NodeName, Role};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::trust::{JoinToken, verify_host_key};
-use castrum_provider::{Failure, FailureClass, Reach};
+use castrum_provider::{Failure, FailureClass, NodeEndpoint};
 use castrum_transport::{
     Auth, Hop, HostKeyPolicy, HostKeyProof, Route, Session, SshError, SshErrorKind, Target, parse_public_key,
 };
 
-use super::Shared;
-use crate::client::{Direct, MasterClient};
+use super::FleetShared;
+use crate::client::{DirectDialer, MasterClient};
 use crate::text::{chain, denied};
 
-const CONNECT: Duration = Duration::from_secs(10);
-/// An agent that runs answers at once.
-const ASK: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Short, because a running agent responds immediately.
+const HOST_KEYS_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Shared {
-    /// The session to a node; the one that is open, if it still is.
-    pub(super) async fn session(&self, reach: &Reach) -> Result<Session, Failure> {
+impl FleetShared {
+    /// Returns an SSH session to a node, reusing an open one if possible.
+    pub(super) async fn session(&self, reach: &NodeEndpoint) -> Result<Session, Failure> {
         let node = &reach.peer.name;
         if let Some(session) = self.sessions.lock().await.get(node).filter(|session| !session.is_closed()) {
             return Ok(session.clone());
@@ -40,51 +40,56 @@ impl Shared {
         Ok(session)
     }
 
-    async fn open(&self, reach: &Reach) -> Result<Session, Failure> {
+    async fn open(&self, reach: &NodeEndpoint) -> Result<Session, Failure> {
         if let Some(machine) = &reach.existing {
             let route = self.ssh.route(machine).map_err(|error| classify(&error, false))?;
-            return Session::open(&route, CONNECT).await.map_err(|error| classify(&error, false));
+            return Session::open(&route, CONNECT_TIMEOUT).await.map_err(|error| classify(&error, false));
         }
-        let remembered = self.remembered(&reach.peer.name);
-        let joined = matches!(remembered, Ok(HostKeyPolicy::Pinned(_)));
-        let failed = match remembered {
+        let host_key_policy = self.host_key_policy(&reach.peer.name);
+        let joined = matches!(host_key_policy, Ok(HostKeyPolicy::Pinned(_)));
+        let failed = match host_key_policy {
             Ok(keys) => match self.connect(reach, self.route(reach, keys)?).await {
                 Err(error) if error.kind() == SshErrorKind::HostKey && !joined => classify(&error, true),
                 opened => return opened.map_err(|error| classify(&error, true)),
             },
             Err(error) => error,
         };
-        // Another copy of the keyring may have admitted the machine: its agent then has a certificate of our CA.
-        let Some(keys) = self.told(reach).await else { return Err(failed) };
+        // Another copy of the keyring may have approved the machine. Its agent then has a certificate from
+        // our CA and can report its host keys.
+        let Some(keys) = self.fetch_host_keys(reach).await else { return Err(failed) };
         self.connect(reach, self.route(reach, keys)?).await.map_err(|error| classify(&error, true))
     }
 
-    /// Straight to the node; through a master, where that leads nowhere and the node may be behind them.
-    async fn connect(&self, reach: &Reach, direct: Route) -> Result<Session, SshError> {
-        let opened = Session::open(&direct, CONNECT).await;
-        let far = |error: &SshError| {
+    /// Connects directly. If a node with only a private address is unreachable, tries each master as a jump
+    /// host.
+    async fn connect(&self, reach: &NodeEndpoint, direct: Route) -> Result<Session, SshError> {
+        let opened = Session::open(&direct, CONNECT_TIMEOUT).await;
+        let needs_jump_host = |error: &SshError| {
             matches!(error, SshError::Unreachable { .. } | SshError::TimedOut { .. })
                 && reach.role == Role::Agent
                 && reach.address == reach.peer.address
         };
-        if !opened.as_ref().is_err_and(far) {
+        if !opened.as_ref().is_err_and(needs_jump_host) {
             return opened;
         }
         for master in self.masters() {
-            // Only one that has joined: whoever stands in the middle would be handed the whole way.
-            let Ok(known @ HostKeyPolicy::Pinned(_)) = self.remembered(&master.peer.name) else { continue };
+            // Use only masters with pinned host keys, because an impostor jump host would carry the whole
+            // connection.
+            let Ok(known @ HostKeyPolicy::Pinned(_)) = self.host_key_policy(&master.peer.name) else {
+                continue;
+            };
             let Ok(jump) = self.hop(master.address, known) else { continue };
-            match Session::open(&direct.clone().through(jump), CONNECT).await {
+            match Session::open(&direct.clone().through(jump), CONNECT_TIMEOUT).await {
                 Ok(session) => return Ok(session),
                 Err(error) => {
-                    tracing::debug!(master = %master.peer.name, error = chain(&error), "no way through");
+                    tracing::debug!(master = %master.peer.name, error = chain(&error), "failed to connect through jump host");
                 }
             }
         }
         opened
     }
 
-    fn route(&self, reach: &Reach, host_keys: HostKeyPolicy) -> Result<Route, Failure> {
+    fn route(&self, reach: &NodeEndpoint, host_keys: HostKeyPolicy) -> Result<Route, Failure> {
         let Hop { target, auth, policy } = self.hop(reach.address, host_keys)?;
         Ok(Route::direct(target, auth, policy))
     }
@@ -98,26 +103,28 @@ impl Shared {
         Ok(Hop { target, auth, policy })
     }
 
-    /// The host keys that the node proved when it joined; before that, those that it can prove with its token.
-    fn remembered(&self, node: &NodeName) -> Result<HostKeyPolicy, Failure> {
-        let known = self.trust.enrolment(node).map_err(|error| denied(&error))?;
+    /// Returns the host keys pinned when the node joined. Before that, accepts keys that the node
+    /// authenticates with its join token.
+    fn host_key_policy(&self, node: &NodeName) -> Result<HostKeyPolicy, Failure> {
+        let known = self.trust.enrollment(node).map_err(|error| denied(&error))?;
         let pinned = known.and_then(|known| known.key).map(|key| key.host_keys).unwrap_or_default();
         if let Some(pinned) = pinned_to(&pinned) {
             return Ok(pinned);
         }
         let token = self.trust.token(node).map_err(|error| denied(&error))?;
-        Ok(HostKeyPolicy::Proven(Arc::new(Proof(token))))
+        Ok(HostKeyPolicy::Proven(Arc::new(TokenHostKeyVerifier(token))))
     }
 
-    /// The host keys that the node's agent tells, once it has proven to be that node.
-    async fn told(&self, reach: &Reach) -> Option<HostKeyPolicy> {
-        let way = Arc::new(Direct(SocketAddr::new(reach.address, AGENT_PORT)));
-        let client = MasterClient::new(reach.peer.name.clone(), way, self.tls.clone()).connect_within(ASK);
-        let told = client.host_keys().await;
-        if let Err(error) = &told {
-            tracing::debug!(node = %reach.peer.name, error = chain(error), "its agent tells no host keys");
+    /// Fetches the host keys from the node's agent over mutual TLS.
+    async fn fetch_host_keys(&self, reach: &NodeEndpoint) -> Option<HostKeyPolicy> {
+        let dialer = Arc::new(DirectDialer(SocketAddr::new(reach.address, AGENT_PORT)));
+        let client = MasterClient::new(reach.peer.name.clone(), dialer, self.tls.clone())
+            .with_connect_timeout(HOST_KEYS_TIMEOUT);
+        let response = client.host_keys().await;
+        if let Err(error) = &response {
+            tracing::debug!(node = %reach.peer.name, error = chain(error), "failed to fetch host keys from the agent");
         }
-        pinned_to(&told.ok()?)
+        pinned_to(&response.ok()?)
     }
 }
 
@@ -126,16 +133,16 @@ fn pinned_to(lines: &BTreeSet<String>) -> Option<HostKeyPolicy> {
     (!keys.is_empty()).then_some(HostKeyPolicy::Pinned(keys))
 }
 
-struct Proof(JoinToken);
+struct TokenHostKeyVerifier(JoinToken);
 
 #[async_trait]
-impl HostKeyProof for Proof {
+impl HostKeyProof for TokenHostKeyVerifier {
     async fn verify(&self, host_key: &str, proof: &str) -> Result<(), String> {
         verify_host_key(&self.0, host_key, proof).map_err(|error| error.to_string())
     }
 }
 
-/// What an SSH failure means. While a machine boots, its login user may not be there yet.
+/// Classifies an SSH error. While a machine boots, its login user may not exist yet.
 pub(super) fn classify(error: &SshError, booting: bool) -> Failure {
     let class = match error.kind() {
         SshErrorKind::Unreachable | SshErrorKind::Refused if booting => FailureClass::NotReady,

@@ -1,7 +1,8 @@
 //! Copies manifests that only some masters have, which happens when a run is killed while publishing.
 //!
-//! A node watches one master and switches only after minutes of silence, so each run starts with this sync. It makes no new
-//! decision: a manifest on any master has already passed its rollout checks, and every plan counts it as in progress.
+//! A node watches one master and switches only after minutes without a response, so each run starts with this
+//! sync. It makes no new decision: a manifest on any master has already passed its rollout checks, and every
+//! plan counts it as in progress.
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
@@ -10,88 +11,96 @@ use castrum_model::names::NodeName;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
-use super::Shared;
-use super::connection::{self, Line, PUBLISH};
+use super::FleetShared;
+use super::connection::{self, MasterHandle, PUBLISH_TIMEOUT};
 use crate::text::chain;
 
-/// So many manifests are asked for at a time.
-const AT_ONCE: usize = 8;
+/// The maximum number of concurrent manifest fetches.
+const MAX_CONCURRENT_FETCHES: usize = 8;
 
-/// Whose manifests are handed on.
-pub enum HandOn {
-    /// Nobody's: who only looks changes nothing.
+/// Selects the nodes whose manifests are synced between masters.
+pub enum ManifestSyncScope {
+    /// No nodes. Read-only commands use this.
     Nothing,
-    /// That of the one node which a run looks after.
-    Of(NodeName),
-    /// Everybody's.
+    /// Only the node that the run targets.
+    Node(NodeName),
+    /// All nodes.
     All,
 }
 
-/// How far the manifest of each node has come.
+/// Tracks which manifest generation each master stores and each node has applied.
 #[derive(Default)]
-pub(super) struct Spread {
-    /// The generation that each master holds of each node.
-    held: BTreeMap<NodeName, BTreeMap<NodeName, u64>>,
-    /// The generation that each node has taken up.
-    taken: BTreeMap<NodeName, u64>,
+pub(super) struct ManifestDistribution {
+    /// The stored generation, by master and node.
+    stored: BTreeMap<NodeName, BTreeMap<NodeName, u64>>,
+    /// The generation that each node has applied.
+    applied: BTreeMap<NodeName, u64>,
 }
 
-impl Spread {
-    pub(super) fn holds(&mut self, master: &NodeName, node: &NodeName, generation: u64) {
-        self.held.entry(master.clone()).or_default().insert(node.clone(), generation);
+impl ManifestDistribution {
+    pub(super) fn record_stored(&mut self, master: &NodeName, node: &NodeName, generation: u64) {
+        self.stored.entry(master.clone()).or_default().insert(node.clone(), generation);
     }
 
-    /// A master that the node has left still tells what it heard last.
-    pub(super) fn took(&mut self, node: &NodeName, generation: u64) {
-        let taken = self.taken.entry(node.clone()).or_default();
-        *taken = generation.max(*taken);
+    /// Keeps the highest generation, because a master that the node no longer uses still reports an old
+    /// status.
+    pub(super) fn record_applied(&mut self, node: &NodeName, generation: u64) {
+        let applied = self.applied.entry(node.clone()).or_default();
+        *applied = generation.max(*applied);
     }
 
-    /// The nodes that wait for what one of `masters` lacks, each with that generation and the index of one that has it.
+    /// Finds nodes whose newest manifest is unapplied and missing on some of `masters`. Returns each node
+    /// with that generation and the index of a master that has it.
     fn stuck(&self, masters: &[&NodeName]) -> Vec<(NodeName, u64, usize)> {
-        let stuck = self.taken.iter().filter_map(|(node, taken)| {
-            let held = |master: &&NodeName| self.held.get(*master)?.get(node);
-            let (newest, holder) = masters.iter().map(held).zip(0..).max()?;
-            let lacked = masters.iter().any(|master| held(master) < newest);
-            (lacked && Some(taken) < newest).then_some((node.clone(), *newest?, holder))
+        let stuck = self.applied.iter().filter_map(|(node, applied)| {
+            let stored = |master: &&NodeName| self.stored.get(*master)?.get(node);
+            let (newest, holder) = masters.iter().map(stored).zip(0..).max()?;
+            let missing = masters.iter().any(|master| stored(master) < newest);
+            (missing && Some(applied) < newest).then_some((node.clone(), *newest?, holder))
         });
         stuck.collect()
     }
 }
 
-/// Gives all masters what nodes wait for, as it was signed. Where that fails, the nodes find it by themselves in the end.
-pub(super) async fn hand_on(shared: &Shared, lines: Vec<Line>, whose: &HandOn) {
-    let masters: Vec<&NodeName> = lines.iter().map(|line| line.client().node()).collect();
-    let mut stuck = shared.spread.lock().unwrap_or_else(PoisonError::into_inner).stuck(&masters);
-    match whose {
-        HandOn::Nothing => return,
-        HandOn::Of(only) => stuck.retain(|(node, ..)| node == only),
-        HandOn::All => {}
+/// Copies pending signed manifests to all masters. Failures are only logged, because nodes eventually switch
+/// masters on their own.
+pub(super) async fn sync_manifests(
+    shared: &FleetShared,
+    handles: Vec<MasterHandle>,
+    scope: &ManifestSyncScope,
+) {
+    let masters: Vec<&NodeName> = handles.iter().map(|handle| handle.client().node()).collect();
+    let mut stuck = shared.distribution.lock().unwrap_or_else(PoisonError::into_inner).stuck(&masters);
+    match scope {
+        ManifestSyncScope::Nothing => return,
+        ManifestSyncScope::Node(only) => stuck.retain(|(node, ..)| node == only),
+        ManifestSyncScope::All => {}
     }
-    let asked = stream::iter(stuck).map(|(node, generation, holder)| {
-        let line = lines[holder].clone();
+    let fetches = stream::iter(stuck).map(|(node, generation, holder)| {
+        let handle = handles[holder].clone();
         async move {
-            let told = line.client().manifest(&node).await;
-            let told = told.inspect_err(
-                |error| tracing::warn!(%node, error = chain(error), "its manifest was not told"),
+            let fetched = handle.client().manifest(&node).await;
+            let fetched = fetched.inspect_err(
+                |error| tracing::warn!(%node, error = chain(error), "failed to fetch the node's manifest"),
             );
-            told.ok().filter(|signed| {
+            fetched.ok().filter(|signed| {
                 (&signed.node, signed.generation) == (&node, generation)
-                    && shared.trust.understood(signed).is_some()
+                    && shared.trust.verify_manifest(signed).is_some()
             })
         }
     });
-    let told: Vec<_> = asked.buffer_unordered(AT_ONCE).take_until(sleep(PUBLISH)).collect().await;
-    let manifests: Vec<_> = told.into_iter().flatten().collect();
+    let fetched: Vec<_> =
+        fetches.buffer_unordered(MAX_CONCURRENT_FETCHES).take_until(sleep(PUBLISH_TIMEOUT)).collect().await;
+    let manifests: Vec<_> = fetched.into_iter().flatten().collect();
     if manifests.is_empty() {
         return;
     }
-    match connection::publish(shared, lines, &manifests).await {
+    match connection::publish(shared, handles, &manifests).await {
         Ok(refused) if refused.is_empty() => {
-            tracing::info!(count = manifests.len(), "manifests were handed on");
+            tracing::info!(count = manifests.len(), "synced manifests between masters");
         }
-        Ok(refused) => tracing::warn!(?refused, "not all manifests were handed on"),
-        Err(failure) => tracing::warn!(error = failure.message, "no manifest was handed on"),
+        Ok(refused) => tracing::warn!(?refused, "masters rejected some synced manifests"),
+        Err(failure) => tracing::warn!(error = failure.message, "failed to sync manifests between masters"),
     }
 }
 
@@ -99,26 +108,27 @@ pub(super) async fn hand_on(shared: &Shared, lines: Vec<Line>, whose: &HandOn) {
 mod tests {
     use super::*;
 
-    /// Which of three masters is asked, where they hold these generations (0: none) and the node was heard with those.
-    fn asked(held: [u64; 3], heard: &[u64]) -> Option<usize> {
+    /// Returns the index of the master to copy from, given each master's stored generation (0 for none) and
+    /// the generations that the node reported.
+    fn source_master(stored: [u64; 3], reported: &[u64]) -> Option<usize> {
         let [node, masters @ ..]: [NodeName; 4] =
             ["a-1", "m-1", "m-2", "m-3"].map(|name| name.parse().expect("a name"));
-        let mut spread = Spread::default();
-        for (master, generation) in masters.iter().zip(held).filter(|(_, generation)| *generation > 0) {
-            spread.holds(master, &node, generation);
+        let mut distribution = ManifestDistribution::default();
+        for (master, generation) in masters.iter().zip(stored).filter(|(_, generation)| *generation > 0) {
+            distribution.record_stored(master, &node, generation);
         }
-        for generation in heard {
-            spread.took(&node, *generation);
+        for generation in reported {
+            distribution.record_applied(&node, *generation);
         }
-        spread.stuck(&masters.each_ref()).pop().map(|(.., holder)| holder)
+        distribution.stuck(&masters.each_ref()).pop().map(|(.., holder)| holder)
     }
 
     #[test]
-    fn only_what_a_node_waits_for_and_a_master_lacks_is_handed_on() {
-        assert_eq!(asked([4, 5, 4], &[4]), Some(1));
-        assert_eq!(asked([1, 0, 0], &[0]), Some(0), "its first");
-        assert_eq!(asked([5, 5, 5], &[4]), None, "all have it");
-        assert_eq!(asked([4, 5, 4], &[5, 4]), None, "the node has it");
-        assert_eq!(asked([0, 5, 0], &[]), None, "nobody hears of the node");
+    fn syncs_only_unapplied_manifests_that_a_master_is_missing() {
+        assert_eq!(source_master([4, 5, 4], &[4]), Some(1));
+        assert_eq!(source_master([1, 0, 0], &[0]), Some(0), "the node's first manifest");
+        assert_eq!(source_master([5, 5, 5], &[4]), None, "all have it");
+        assert_eq!(source_master([4, 5, 4], &[5, 4]), None, "the node has it");
+        assert_eq!(source_master([0, 5, 0], &[]), None, "the node never reported a status");
     }
 }

@@ -1,4 +1,5 @@
-//! Real nodes: SSH to bring the agent and fill depots, the agents' own API for everything else.
+//! Access to real nodes: SSH for installing the agent and uploading artifacts, and the agent API for
+//! everything else.
 
 mod admit;
 mod connection;
@@ -16,10 +17,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use castrum_artifacts::Cache;
-use castrum_model::availability::{Leave, Left};
+use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::{Blob, SignedManifest};
 use castrum_model::names::{ClusterId, NodeName, Role};
-use castrum_provider::{Enrollment, Failure, Fleet, News, Publication, Reach};
+use castrum_provider::{Enrollment, Failure, Fleet, FleetEvent, NodeEndpoint, Publication};
 use castrum_provider_ssh::SshOptions;
 use castrum_transport::Session;
 use tokio::sync::{Mutex as AsyncMutex, mpsc};
@@ -28,21 +29,21 @@ use crate::backup::{Snapshots, SshAccess};
 use crate::client::ClientTls;
 use crate::keyring::trust::Trust;
 use crate::text::denied;
-use connection::{Contact, Line};
-pub use manifest_sync::HandOn;
-use manifest_sync::Spread;
-pub use readmit::Held;
+use connection::{MasterConnection, MasterHandle};
+use manifest_sync::ManifestDistribution;
+pub use manifest_sync::ManifestSyncScope;
+pub use readmit::RecoveredNode;
 
 /// The nodes of a real cluster.
 pub struct RealFleet {
-    shared: Arc<Shared>,
-    hand_on: HandOn,
-    contacts: Mutex<BTreeMap<NodeName, Contact>>,
-    news: AsyncMutex<mpsc::UnboundedReceiver<News>>,
+    shared: Arc<FleetShared>,
+    manifest_sync_scope: ManifestSyncScope,
+    connections: Mutex<BTreeMap<NodeName, MasterConnection>>,
+    updates_receiver: AsyncMutex<mpsc::UnboundedReceiver<FleetEvent>>,
 }
 
-/// What contacts, enrollments and fills have in common.
-struct Shared {
+/// State shared by master connections, enrollments and uploads.
+struct FleetShared {
     cluster: ClusterId,
     trust: Arc<Trust>,
     blobs: Cache,
@@ -51,38 +52,38 @@ struct Shared {
     tls: ClientTls,
     /// The newest manifest of each node that was published in this run.
     latest: Mutex<BTreeMap<NodeName, SignedManifest>>,
-    spread: Mutex<Spread>,
+    distribution: Mutex<ManifestDistribution>,
     sessions: AsyncMutex<BTreeMap<NodeName, Session>>,
-    reaches: Mutex<BTreeMap<NodeName, Reach>>,
-    /// What nodes held that joined with a keyring which was lost.
-    held: Mutex<BTreeMap<NodeName, Held>>,
-    tell: mpsc::UnboundedSender<News>,
+    endpoints: Mutex<BTreeMap<NodeName, NodeEndpoint>>,
+    /// The state found on nodes that joined with a lost keyring.
+    recovered: Mutex<BTreeMap<NodeName, RecoveredNode>>,
+    updates_sender: mpsc::UnboundedSender<FleetEvent>,
 }
 
-/// What a fleet is made from.
+/// Options of [`RealFleet::new`].
 pub struct FleetOptions {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Its keyring in use.
+    /// The cluster's keyring.
     pub trust: Arc<Trust>,
-    /// Where bundles lie.
+    /// The local cache of bundles.
     pub blobs: Cache,
-    /// What is to be restored.
+    /// The snapshots of pending restores.
     pub snapshots: Snapshots,
-    /// The user's SSH configuration and identities, for machines that exist already.
+    /// The user's SSH configuration and identities, for existing hosts.
     pub ssh: SshOptions,
     /// The TLS configuration of this run.
     pub tls: ClientTls,
-    /// What is done at the first contact about manifests that only some masters have.
-    pub hand_on: HandOn,
+    /// The nodes whose manifests are synced between masters after connecting.
+    pub manifest_sync_scope: ManifestSyncScope,
 }
 
 impl RealFleet {
-    /// A fleet that has contact to nobody yet.
+    /// Creates a fleet without connecting to any node.
     pub fn new(options: FleetOptions) -> Self {
-        let (tell, news) = mpsc::unbounded_channel();
-        let FleetOptions { cluster, trust, blobs, snapshots, ssh, tls, hand_on } = options;
-        let shared = Shared {
+        let (updates_sender, news) = mpsc::unbounded_channel();
+        let FleetOptions { cluster, trust, blobs, snapshots, ssh, tls, manifest_sync_scope } = options;
+        let shared = FleetShared {
             cluster,
             trust,
             blobs,
@@ -90,37 +91,46 @@ impl RealFleet {
             ssh,
             tls,
             latest: Mutex::new(BTreeMap::new()),
-            spread: Mutex::default(),
+            distribution: Mutex::default(),
             sessions: AsyncMutex::new(BTreeMap::new()),
-            reaches: Mutex::new(BTreeMap::new()),
-            held: Mutex::new(BTreeMap::new()),
-            tell,
+            endpoints: Mutex::new(BTreeMap::new()),
+            recovered: Mutex::new(BTreeMap::new()),
+            updates_sender,
         };
-        Self { shared: Arc::new(shared), hand_on, contacts: Mutex::default(), news: AsyncMutex::new(news) }
-    }
-
-    /// The lines to the masters that answered the last time.
-    fn lines(&self) -> Vec<Line> {
-        let contacts = self.contacts.lock().unwrap_or_else(PoisonError::into_inner);
-        contacts.values().filter_map(Contact::line).collect()
-    }
-
-    /// Its agent answers from now on: no need to wait for the next try.
-    fn hurry(&self, node: &NodeName) {
-        let contacts = self.contacts.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(contact) = contacts.get(node) {
-            contact.hurry();
+        Self {
+            shared: Arc::new(shared),
+            manifest_sync_scope,
+            connections: Mutex::default(),
+            updates_receiver: AsyncMutex::new(news),
         }
     }
 
-    /// Takes over sessions to nodes that let nobody in by this keyring yet, and what they hold.
-    pub async fn take_over(&self, sessions: BTreeMap<NodeName, Session>, held: BTreeMap<NodeName, Held>) {
-        self.shared.sessions.lock().await.extend(sessions);
-        self.shared.held.lock().unwrap_or_else(PoisonError::into_inner).extend(held);
+    /// Returns handles to the masters that are currently reachable.
+    fn reachable_masters(&self) -> Vec<MasterHandle> {
+        let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        connections.values().filter_map(MasterConnection::handle).collect()
     }
 
-    /// Takes note of where nodes are, without talking to anybody.
-    pub fn remember(&self, nodes: &[Reach]) {
+    /// Reconnects to `node` without waiting for the backoff. Called once its agent is running.
+    fn reconnect_now(&self, node: &NodeName) {
+        let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(contact) = connections.get(node) {
+            contact.retry_now();
+        }
+    }
+
+    /// Adopts SSH sessions to nodes that do not trust this keyring yet, and the state found on those nodes.
+    pub async fn adopt_sessions(
+        &self,
+        sessions: BTreeMap<NodeName, Session>,
+        recovered: BTreeMap<NodeName, RecoveredNode>,
+    ) {
+        self.shared.sessions.lock().await.extend(sessions);
+        self.shared.recovered.lock().unwrap_or_else(PoisonError::into_inner).extend(recovered);
+    }
+
+    /// Records the addresses of nodes without connecting to them.
+    pub fn remember(&self, nodes: &[NodeEndpoint]) {
         for reach in nodes {
             self.shared.remember(reach);
         }
@@ -129,69 +139,74 @@ impl RealFleet {
 
 #[async_trait]
 impl SshAccess for RealFleet {
-    async fn session(&self, reach: &Reach) -> Result<Session, Failure> {
+    async fn session(&self, reach: &NodeEndpoint) -> Result<Session, Failure> {
         self.shared.session(reach).await
     }
 }
 
 #[async_trait]
 impl Fleet for RealFleet {
-    fn reach(&self, nodes: Vec<Reach>) {
-        let mut contacts = self.contacts.lock().unwrap_or_else(PoisonError::into_inner);
+    fn set_endpoints(&self, nodes: Vec<NodeEndpoint>) {
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
         for reach in nodes {
             self.shared.remember(&reach);
             let name = reach.peer.name.clone();
             if reach.role == Role::Master
-                && contacts.get(&name).is_none_or(|contact| *contact.reach() != reach)
+                && connections.get(&name).is_none_or(|contact| *contact.reach() != reach)
             {
-                contacts.insert(name, Contact::begin(Arc::clone(&self.shared), reach));
+                connections.insert(name, MasterConnection::spawn(Arc::clone(&self.shared), reach));
             }
         }
     }
 
-    async fn first_contact(&self) {
+    async fn wait_for_first_contact(&self) {
         let tries: Vec<_> = {
-            let contacts = self.contacts.lock().unwrap_or_else(PoisonError::into_inner);
-            contacts.values().map(Contact::tried).collect()
+            let connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+            connections.values().map(MasterConnection::attempted).collect()
         };
         for tried in tries {
             tried.await;
         }
-        manifest_sync::hand_on(&self.shared, self.lines(), &self.hand_on).await;
+        manifest_sync::sync_manifests(&self.shared, self.reachable_masters(), &self.manifest_sync_scope)
+            .await;
     }
 
     async fn enroll(&self, enrollment: &Enrollment) -> Result<(), Failure> {
         enroll::enroll(&self.shared, enrollment).await?;
-        self.hurry(&enrollment.reach.peer.name);
+        self.reconnect_now(&enrollment.endpoint.peer.name);
         Ok(())
     }
 
     async fn readmit(&self, enrollment: &Enrollment) -> Result<(), Failure> {
         readmit::readmit(&self.shared, enrollment).await?;
-        self.hurry(&enrollment.reach.peer.name);
+        self.reconnect_now(&enrollment.endpoint.peer.name);
         Ok(())
     }
 
-    async fn fill(
+    async fn upload(
         &self,
         node: &NodeName,
         blobs: &[Blob],
         sent: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<(), Failure> {
-        upload::fill(&self.shared, node, blobs, sent).await
+        upload::upload_blobs(&self.shared, node, blobs, sent).await
     }
 
     async fn publish(&self, manifests: &[Publication]) -> Result<BTreeMap<NodeName, String>, Failure> {
         let signed = self.shared.trust.sign(manifests).map_err(|error| denied(&error))?;
-        connection::publish(&self.shared, self.lines(), &signed).await
+        connection::publish(&self.shared, self.reachable_masters(), &signed).await
     }
 
-    async fn leave(&self, node: &NodeName, leave: Leave) -> Result<Left, Failure> {
-        decommission::leave(self.lines(), node, leave).await
+    async fn decommission(
+        &self,
+        node: &NodeName,
+        leave: DecommissionStep,
+    ) -> Result<DecommissionProgress, Failure> {
+        decommission::leave(self.reachable_masters(), node, leave).await
     }
 
-    async fn news(&self) -> Vec<News> {
-        let mut news = self.news.lock().await;
+    async fn next_events(&self) -> Vec<FleetEvent> {
+        let mut news = self.updates_receiver.lock().await;
         let mut all = Vec::new();
         match news.recv().await {
             Some(first) => all.push(first),
@@ -205,20 +220,21 @@ impl Fleet for RealFleet {
     }
 }
 
-impl Shared {
-    fn remember(&self, reach: &Reach) {
-        let mut reaches = self.reaches.lock().unwrap_or_else(PoisonError::into_inner);
-        reaches.insert(reach.peer.name.clone(), reach.clone());
+impl FleetShared {
+    fn remember(&self, reach: &NodeEndpoint) {
+        let mut endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
+        endpoints.insert(reach.peer.name.clone(), reach.clone());
     }
 
-    /// The masters whose machines let this keyring in.
-    fn masters(&self) -> Vec<Reach> {
-        let reaches = self.reaches.lock().unwrap_or_else(PoisonError::into_inner);
-        let masters = reaches.values().filter(|reach| reach.role == Role::Master && reach.existing.is_none());
+    /// The masters that accept the keyring's SSH key, which excludes existing hosts.
+    fn masters(&self) -> Vec<NodeEndpoint> {
+        let endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
+        let masters =
+            endpoints.values().filter(|reach| reach.role == Role::Master && reach.existing.is_none());
         masters.cloned().collect()
     }
 
-    fn reach_of(&self, node: &NodeName) -> Option<Reach> {
-        self.reaches.lock().unwrap_or_else(PoisonError::into_inner).get(node).cloned()
+    fn endpoint_of(&self, node: &NodeName) -> Option<NodeEndpoint> {
+        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner).get(node).cloned()
     }
 }

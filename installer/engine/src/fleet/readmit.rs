@@ -1,103 +1,118 @@
-//! Admitting a node anew over SSH, after the keyring that it joined with was lost.
+//! Re-enrolls a node over SSH after the keyring that it joined with was lost.
 //!
 //! ```text
-//! agent other? upload ──▶ folder of its own: boot.json, token ──▶ prepare, admit, accept ──▶ login key ──▶ stop, anew, start
+//! upload the agent ──▶ stage boot.json, token ──▶ prepare, admit, accept ──▶ SSH key ──▶ stop, switch identity, start
 //! ```
 //!
-//! Until the last of these the node goes on with what it has. The last is one command, so that it is done also when the
-//! connection breaks in it. The agent's own manifest, and on masters those of others, are signed anew byte for byte:
-//! only what a node itself told over its own session is signed for it.
+//! The node keeps running with its old identity until the last step. That step is a single command, so it
+//! completes even if the connection drops. The node's manifest, and on masters those of other nodes, are
+//! re-signed unchanged. Only a manifest that a node reported over its own SSH session is re-signed for that
+//! node.
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
 
-use castrum_model::boot::{AGENT_FILE, ANEW_DIR, BOOT_FILE, Handover, LOGIN_USER, TOKEN_FILE};
+use castrum_model::boot::{AGENT_FILE, BOOT_FILE, LOGIN_USER, REENROLL_DIR, ResignedManifests, TOKEN_FILE};
 use castrum_model::manifest::SignedManifest;
 use castrum_model::names::{NodeName, Role};
 use castrum_provider::{Enrollment, Failure, FailureClass};
 
-use super::Shared;
-use super::enroll::{COMMAND, Node};
-use crate::keyring::trust::Boot;
+use super::FleetShared;
+use super::enroll::{COMMAND_TIMEOUT, EnrollSession};
+use crate::keyring::trust::BootConfigParams;
 use crate::text::denied;
 
-/// What a node held when it was asked, and under which incarnation it joined.
+/// The incarnation and manifest found on a node during recovery.
 #[derive(Debug, Clone)]
-pub struct Held {
-    /// Which machine of its name it is.
+pub struct RecoveredNode {
+    /// The incarnation that the node joined with.
     pub incarnation: u64,
-    /// The manifest that it holds.
+    /// The node's current manifest.
     pub manifest: Option<SignedManifest>,
 }
 
-pub(super) async fn readmit(shared: &Shared, enrollment: &Enrollment) -> Result<(), Failure> {
-    let all = shared.held.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let name = &enrollment.reach.peer.name;
-    let held = all
+pub(super) async fn readmit(shared: &FleetShared, enrollment: &Enrollment) -> Result<(), Failure> {
+    let all = shared.recovered.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let name = &enrollment.endpoint.peer.name;
+    let recovered = all
         .get(name)
-        .ok_or_else(|| Failure::new(FailureClass::Invalid, format!("it is not known what {name} holds")))?;
-    let session = shared.session(&enrollment.reach).await?;
-    let node = Node { shared, enrollment, session };
-    if node.survey().await?.agent != enrollment.agent.digest.as_str() {
+        .ok_or_else(|| Failure::new(FailureClass::Invalid, format!("no state was recovered from {name}")))?;
+    let session = shared.session(&enrollment.endpoint).await?;
+    let node = EnrollSession { shared, enrollment, session };
+    if node.inspect().await?.agent != enrollment.agent.digest.as_str() {
         node.upload_agent().await?;
     }
-    stage(&node, held.incarnation).await?;
-    node.admit(&format!("--root {ANEW_DIR} ")).await?;
-    if enrollment.reach.existing.is_none() {
-        let_in(&node).await?;
+    stage(&node, recovered.incarnation).await?;
+    node.admit(&format!("--root {REENROLL_DIR} ")).await?;
+    if enrollment.endpoint.existing.is_none() {
+        replace_login_key(&node).await?;
     }
-    change_over(&node, handover(&node, held, &all)?).await
+    switch_identity(&node, handover(&node, recovered, &all)?).await
 }
 
-/// Lays down what the new identity is made from, as if in a machine of its own.
-async fn stage(node: &Node<'_>, incarnation: u64) -> Result<(), Failure> {
-    let Enrollment { reach, masters, agent } = node.enrollment;
+/// Writes the token and boot config for the new identity to a staging root directory.
+async fn stage(node: &EnrollSession<'_>, incarnation: u64) -> Result<(), Failure> {
+    let Enrollment { endpoint: reach, masters, agent } = node.enrollment;
     let (trust, name) = (&node.shared.trust, &reach.peer.name);
-    let (token, enrolment) = trust.offer_anew(name, incarnation).map_err(|error| denied(&error))?;
-    let boot = trust.boot_config(Boot {
+    let (token, enrolment) = trust.offer_for_recovery(name, incarnation).map_err(|error| denied(&error))?;
+    let boot = trust.boot_config(BootConfigParams {
         cluster: &node.shared.cluster,
         node: name,
         role: reach.role,
-        enrolment: &enrolment,
+        enrollment: &enrolment,
         masters: masters.clone(),
         agent: &agent.digest,
     });
-    // The request names the machine's host keys, which are found through this link.
-    node.root(&format!("mkdir -p {ANEW_DIR} && ln -sfn /etc {ANEW_DIR}/etc"), "", COMMAND).await?;
-    node.write_file(&format!("{ANEW_DIR}{TOKEN_FILE}"), 600, token.expose().as_str()).await?;
-    node.write_file(&format!("{ANEW_DIR}{BOOT_FILE}"), 600, &boot.to_text()).await
+    // The join request includes the machine's host keys, which the agent finds through this symlink.
+    node.run_as_root(
+        &format!("mkdir -p {REENROLL_DIR} && ln -sfn /etc {REENROLL_DIR}/etc"),
+        "",
+        COMMAND_TIMEOUT,
+    )
+    .await?;
+    node.write_file(&format!("{REENROLL_DIR}{TOKEN_FILE}"), 600, token.expose().as_str()).await?;
+    node.write_file(&format!("{REENROLL_DIR}{BOOT_FILE}"), 600, &boot.to_text()).await
 }
 
-/// Lets the new keyring log in, and the one that was lost no more.
-async fn let_in(node: &Node<'_>) -> Result<(), Failure> {
+/// Replaces the lost keyring's SSH key with the new one in `authorized_keys`.
+async fn replace_login_key(node: &EnrollSession<'_>) -> Result<(), Failure> {
     let script = format!(
         "set -e; umask 077; home=$(getent passwd {LOGIN_USER} | cut -d: -f6); keys=$home/.ssh/authorized_keys; \
          mkdir -p $home/.ssh; touch $keys; {{ grep -v ' castrum-{}$' $keys || true; cat; }} > $keys.new; \
          chown -R {LOGIN_USER}: $home/.ssh; mv -f $keys.new $keys",
         node.shared.cluster
     );
-    node.root(&script, format!("{}\n", node.shared.trust.logins().join("\n")), COMMAND).await.map(drop)
+    node.run_as_root(&script, format!("{}\n", node.shared.trust.logins().join("\n")), COMMAND_TIMEOUT)
+        .await
+        .map(drop)
 }
 
-fn handover(node: &Node<'_>, held: &Held, all: &BTreeMap<NodeName, Held>) -> Result<Handover, Failure> {
+fn handover(
+    node: &EnrollSession<'_>,
+    recovered: &RecoveredNode,
+    all: &BTreeMap<NodeName, RecoveredNode>,
+) -> Result<ResignedManifests, Failure> {
     let sign = |manifests: Vec<SignedManifest>| {
-        node.shared.trust.sign_anew(&manifests).map_err(|error| denied(&error))
+        node.shared.trust.re_sign(&manifests).map_err(|error| denied(&error))
     };
-    let relayed = match node.enrollment.reach.role {
-        Role::Master => all.values().filter_map(|held| held.manifest.clone()).collect(),
+    let relayed = match node.enrollment.endpoint.role {
+        Role::Master => all.values().filter_map(|recovered| recovered.manifest.clone()).collect(),
         Role::Agent | Role::PublicAgent => Vec::new(),
     };
-    Ok(Handover { held: sign(held.manifest.iter().cloned().collect())?.pop(), relayed: sign(relayed)? })
+    Ok(ResignedManifests {
+        current: sign(recovered.manifest.iter().cloned().collect())?.pop(),
+        relayed: sign(relayed)?,
+    })
 }
 
-async fn change_over(node: &Node<'_>, handover: Handover) -> Result<(), Failure> {
+async fn switch_identity(node: &EnrollSession<'_>, handover: ResignedManifests) -> Result<(), Failure> {
     let text = serde_json::to_string(&handover).map_err(|error| {
-        Failure::new(FailureClass::Invalid, format!("the handover cannot be written: {error}"))
+        Failure::new(FailureClass::Invalid, format!("failed to serialize the handover: {error}"))
     })?;
-    // All of it is read before the agent is stopped, and the agent is started whatever came of it.
+    // Save the whole input before stopping the agent, and restart the agent even if the switch fails.
     let script = format!(
-        "umask 077; cat > {ANEW_DIR}/handover && systemctl stop castrum-agent.service && \
-         {{ {AGENT_FILE} join anew < {ANEW_DIR}/handover; done=$?; systemctl start --no-block castrum-agent.service; exit $done; }}"
+        "umask 077; cat > {REENROLL_DIR}/handover && systemctl stop castrum-agent.service && \
+         {{ {AGENT_FILE} join recover < {REENROLL_DIR}/handover; done=$?; systemctl start --no-block castrum-agent.service; exit $done; }}"
     );
-    node.root(&script, text, COMMAND).await.map(drop)
+    node.run_as_root(&script, text, COMMAND_TIMEOUT).await.map(drop)
 }

@@ -10,24 +10,24 @@ use castrum_transport::{Chunk, ExitStatus, Session, ShellInput, SshError, Stdin,
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::terminal::{Input, Raw, size_of};
+use self::terminal::{Input, RawModeGuard, size_of};
 
-/// Why a person could not work on a node.
+/// An error from a remote shell or command.
 #[derive(Debug, thiserror::Error)]
 pub enum ShellError {
     /// The session failed.
-    #[error("working on the node")]
+    #[error("the SSH session to the node failed")]
     Session(#[source] SshError),
-    /// This side's terminal failed.
-    #[error("using this terminal")]
+    /// The local terminal failed.
+    #[error("failed to use the local terminal")]
     Terminal(#[source] io::Error),
 }
 
-/// Where a person sits.
+/// The input and output of a local terminal.
 pub struct Terminal {
-    /// What is typed.
+    /// The keyboard input.
     pub input: OwnedFd,
-    /// What is shown.
+    /// The screen output.
     pub output: OwnedFd,
 }
 
@@ -39,8 +39,8 @@ impl Terminal {
     }
 }
 
-/// Connects `terminal` to the login shell on the node until that ends. The terminal is raw meanwhile, and as before
-/// afterwards, whatever happens.
+/// Connects `terminal` to a login shell on the node until the shell exits. Puts the terminal in raw mode and
+/// always restores it.
 pub async fn shell(
     session: &Session,
     terminal: Terminal,
@@ -49,29 +49,33 @@ pub async fn shell(
     let size = size_of(&terminal.output).map_err(ShellError::Terminal)?;
     let started = session.shell(kind.unwrap_or("xterm"), size).await;
     let (remote, streaming) = started.map_err(ShellError::Session)?;
-    let raw = Raw::enter(&terminal.input).map_err(ShellError::Terminal)?;
+    let raw = RawModeGuard::enter(&terminal.input).map_err(ShellError::Terminal)?;
     let typed = Input::read(terminal.input.try_clone().map_err(ShellError::Terminal)?);
     let resized = signal(SignalKind::window_change()).map_err(ShellError::Terminal)?;
-    let ends = Ends { remote, typed: typed.map_err(ShellError::Terminal)?, resized };
+    let ends = InputSources { remote, typed: typed.map_err(ShellError::Terminal)?, resized };
     let result = connect(streaming, ends, terminal.output).await;
     drop(raw);
     result
 }
 
-/// The sources of what goes to the node.
-struct Ends {
+/// The sources of the input that is sent to the node.
+struct InputSources {
     remote: ShellInput,
     typed: Input,
     resized: Signal,
 }
 
-/// Both directions at once: a node that takes no more keys for a while must still be able to show something.
-async fn connect(streaming: Streaming, ends: Ends, output: OwnedFd) -> Result<ExitStatus, ShellError> {
+/// Copies both directions concurrently, so that output still flows while the node is not reading input.
+async fn connect(
+    streaming: Streaming,
+    ends: InputSources,
+    output: OwnedFd,
+) -> Result<ExitStatus, ShellError> {
     let shown = output.try_clone().map_err(ShellError::Terminal)?;
     let screen = tokio::fs::File::from_std(shown.into());
     tokio::select! {
         result = display(streaming, screen) => result,
-        Err(error) = type_in(ends, &output) => Err(error),
+        Err(error) = forward_input(ends, &output) => Err(error),
     }
 }
 
@@ -86,7 +90,7 @@ async fn display(mut streaming: Streaming, mut screen: tokio::fs::File) -> Resul
     Ok(status)
 }
 
-async fn type_in(mut ends: Ends, output: &OwnedFd) -> Result<(), ShellError> {
+async fn forward_input(mut ends: InputSources, output: &OwnedFd) -> Result<(), ShellError> {
     loop {
         let sent = tokio::select! {
             typed = ends.typed.next() => match typed {
@@ -106,8 +110,8 @@ async fn type_in(mut ends: Ends, output: &OwnedFd) -> Result<(), ShellError> {
 pub async fn command(session: &Session, command: &str) -> Result<ExitStatus, ShellError> {
     let input = io::stdin().as_fd().try_clone_to_owned().map_err(ShellError::Terminal)?;
     let typed = Input::read(input).map_err(ShellError::Terminal)?;
-    let (pieces, _guard) = typed.into_pieces();
-    let started = session.exec_streaming(command, Stdin::pieces(pieces)).await;
+    let (chunks, _guard) = typed.into_chunks();
+    let started = session.exec_streaming(command, Stdin::pieces(chunks)).await;
     let mut streaming = started.map_err(ShellError::Session)?;
     let (mut out, mut err) = (tokio::io::stdout(), tokio::io::stderr());
     let mut status = ExitStatus::Code(0);

@@ -10,23 +10,23 @@ use castrum_model::names::NodeName;
 use castrum_provider::{Failure, FailureClass};
 use castrum_transport::{Limits, Session, Stdin};
 
-use super::Shared;
+use super::FleetShared;
 use super::login::classify;
 use crate::backup::BackupError;
 use crate::text::chain;
 
-pub(super) async fn fill(
-    shared: &Shared,
+pub(super) async fn upload_blobs(
+    shared: &FleetShared,
     node: &NodeName,
     blobs: &[Blob],
     sent: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(), Failure> {
-    let reach = shared.reach_of(node).ok_or_else(|| {
-        Failure::new(FailureClass::NotReady, format!("it is not known where {node} is reached"))
+    let reach = shared.endpoint_of(node).ok_or_else(|| {
+        Failure::new(FailureClass::NotReady, format!("the address of {node} is not known yet"))
     })?;
     let session = shared.session(&reach).await?;
     for blob in blobs {
-        if shared.snapshots.holds(&blob.digest) {
+        if shared.snapshots.contains(&blob.digest) {
             put_snapshot(shared, &session, blob).await?;
         } else {
             put(&session, blob, bundle(shared, blob).await?).await?;
@@ -38,33 +38,34 @@ pub(super) async fn fill(
 
 async fn put(session: &Session, blob: &Blob, bytes: Stdin) -> Result<(), Failure> {
     let failed = |error| classify(&error, false);
-    let command = session.as_root(&format!("{AGENT_FILE} depot put {}", blob.digest)).map_err(failed)?;
-    // A slow line of 1 MiB/s is still served.
+    let command = session.as_root(&format!("{AGENT_FILE} artifact put {}", blob.digest)).map_err(failed)?;
+    // The timeout allows for a link as slow as 1 MiB/s.
     let deadline = Duration::from_secs(120 + blob.size / (1 << 20));
-    session.check(&command, bytes, &Limits::within(deadline)).await.map(drop).map_err(failed)
+    session.check(&command, bytes, &Limits::time_limit(deadline)).await.map(drop).map_err(failed)
 }
 
-async fn bundle(shared: &Shared, blob: &Blob) -> Result<Stdin, Failure> {
+async fn bundle(shared: &FleetShared, blob: &Blob) -> Result<Stdin, Failure> {
     let path = shared.blobs.blob_path(&blob.digest);
     let file = tokio::fs::File::open(&path).await.map_err(|error| {
         let message = format!("cannot read the bundle `{}`: {error}", path.display());
-        Failure::new(FailureClass::Invalid, message).with_hint("run `castrum apply` again to make it anew")
+        Failure::new(FailureClass::Invalid, message)
+            .with_hint("run `castrum apply` again to rebuild the bundle")
     })?;
     Ok(Stdin::reader(file))
 }
 
-async fn put_snapshot(shared: &Shared, session: &Session, blob: &Blob) -> Result<(), Failure> {
+async fn put_snapshot(shared: &FleetShared, session: &Session, blob: &Blob) -> Result<(), Failure> {
     let failed = |error: &BackupError| {
         let failure = Failure::new(FailureClass::Invalid, chain(error));
-        match error.remedy() {
-            Some(remedy) => failure.with_hint(remedy),
+        match error.hint() {
+            Some(hint) => failure.with_hint(hint),
             None => failure,
         }
     };
-    let (pieces, opening) = shared.snapshots.open(&blob.digest).map_err(|error| failed(&error))?;
-    let put = put(session, blob, Stdin::pieces(pieces)).await;
-    // Where the file is at fault, the node could only refuse what came of it.
-    let opened = opening.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
+    let (chunks, decryption) = shared.snapshots.open(&blob.digest).map_err(|error| failed(&error))?;
+    let put = put(session, blob, Stdin::pieces(chunks)).await;
+    // A damaged backup also makes the upload fail, so report the decryption error first.
+    let opened = decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
     opened.map_err(|error| failed(&error))?;
     put
 }

@@ -1,4 +1,4 @@
-//! Certificates: what we say about a key, and nothing of what was asked for.
+//! Issues certificates. Only the public key is taken from a signing request; Castrum sets all other fields.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_model::names::{ClusterId, Digest, NodeName, Role};
-use castrum_model::trust::{INSTALLER_DNS, admin_issuer, node_dns, role_dns};
+use castrum_model::trust::{CLI_DNS, admin_issuer, node_dns, role_dns};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType,
@@ -25,47 +25,48 @@ use super::{IssueError, Keyring};
 
 const MINUTE: u64 = 60;
 const DAY: u64 = 24 * 60 * MINUTE;
-/// A machine whose clock is late must be heard all the same, or nobody could be told of it.
+/// Certificates are backdated so that a machine with a slow clock can still connect and report the problem.
 const BACKDATED: u64 = DAY;
-const NODE_LIFE: u64 = 365 * DAY;
-const INSTALLER_LIFE: u64 = DAY;
-const AUTHORITY_LIFE: u64 = 3653 * DAY;
-/// The years 2020 to 2200: a clock that says anything else is wrong, and X.509 dates would not hold it.
-const CREDIBLE: std::ops::Range<u64> = 1_577_836_800..7_258_118_400;
+const NODE_LIFETIME: u64 = 365 * DAY;
+const CLI_LIFETIME: u64 = DAY;
+const CA_LIFETIME: u64 = 3653 * DAY;
+/// The years 2020 to 2200 in Unix seconds. A clock outside this range is wrong, and could overflow X.509
+/// dates.
+const PLAUSIBLE_TIMES: std::ops::Range<u64> = 1_577_836_800..7_258_118_400;
 const MAX_REQUEST: usize = 16 * 1024;
 
-/// What a node's certificate says about it.
+/// The identity that a node's certificate asserts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeIdentity {
-    /// Its name.
+    /// The node's name.
     pub node: NodeName,
-    /// What it is for.
+    /// The node's role.
     pub role: Role,
-    /// The addresses that others reach it at.
+    /// The IP addresses to include in the certificate.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A certificate, fresh from the CA. Not a secret.
+/// A newly issued certificate. Not a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// As TLS libraries take it.
+    /// The certificate in DER.
     pub der: Vec<u8>,
-    /// As files hold it.
+    /// The certificate in PEM.
     pub pem: String,
     /// Its serial number, in hexadecimal.
     pub serial: String,
-    /// The unix second in which it ends.
+    /// The expiry time in Unix seconds.
     pub not_after: u64,
 }
 
-/// A client certificate with its key: the installer's own, or a person's for the admin router.
-pub struct InstallerIdentity {
+/// A client certificate with its private key, for the CLI or for a user of the admin router.
+pub struct ClientIdentity {
     /// The certificate.
     pub certificate: IssuedCertificate,
     key: Secret,
 }
 
-impl InstallerIdentity {
+impl ClientIdentity {
     /// The chain for a TLS client.
     pub fn chain(&self) -> Vec<CertificateDer<'static>> {
         vec![CertificateDer::from(self.certificate.der.clone())]
@@ -76,24 +77,28 @@ impl InstallerIdentity {
         PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.bytes().to_vec()))
     }
 
-    /// The private key in PEM, for a program that a person starts.
+    /// The private key in PEM, for external tools.
     pub fn private_key_pem(&self) -> Zeroizing<String> {
         Zeroizing::new(pem("PRIVATE KEY", self.key.bytes()))
     }
 }
 
-impl fmt::Debug for InstallerIdentity {
+impl fmt::Debug for ClientIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("InstallerIdentity").field("serial", &self.certificate.serial).finish_non_exhaustive()
     }
 }
 
 impl Keyring {
-    /// A client certificate for this run of the installer, with a key of its own.
-    pub fn issue_installer(&self, now: u64, rng: &dyn SecureRandom) -> Result<InstallerIdentity, IssueError> {
+    /// Issues a client certificate with a new key for this run of the CLI.
+    pub fn issue_installer(&self, now: u64, rng: &dyn SecureRandom) -> Result<ClientIdentity, IssueError> {
         let mut params = leaf_params("castrum installer");
-        params.subject_alt_names = vec![dns(INSTALLER_DNS)?];
-        self.issue_client(params, Term { now, life: INSTALLER_LIFE, issuer: IssuerName::Cluster }, rng)
+        params.subject_alt_names = vec![dns(CLI_DNS)?];
+        self.issue_client(
+            params,
+            IssueParams { now, lifetime: CLI_LIFETIME, issuer: IssuerName::Cluster },
+            rng,
+        )
     }
 
     /// Issues a client certificate for `user` that only the admin router accepts. It expires `ttl` seconds after `now`.
@@ -103,26 +108,30 @@ impl Keyring {
         ttl: u32,
         now: u64,
         rng: &dyn SecureRandom,
-    ) -> Result<InstallerIdentity, IssueError> {
-        self.issue_client(leaf_params(user), Term { now, life: ttl.into(), issuer: IssuerName::Admin }, rng)
+    ) -> Result<ClientIdentity, IssueError> {
+        self.issue_client(
+            leaf_params(user),
+            IssueParams { now, lifetime: ttl.into(), issuer: IssuerName::Admin },
+            rng,
+        )
     }
 
     fn issue_client(
         &self,
         mut params: CertificateParams,
-        term: Term,
+        term: IssueParams,
         rng: &dyn SecureRandom,
-    ) -> Result<InstallerIdentity, IssueError> {
+    ) -> Result<ClientIdentity, IssueError> {
         let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, rng)
             .map_err(|_| IssueError::Random)?;
         let key = Secret::from_slice(key.as_ref());
         let pair = p256(&key).map_err(IssueError::Sign)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = self.issue(params, &*pair, term, rng)?;
-        Ok(InstallerIdentity { certificate, key })
+        Ok(ClientIdentity { certificate, key })
     }
 
-    /// A certificate that says `identity` about `key`. Whether it may, the caller has checked.
+    /// Issues a node certificate that binds `identity` to `key`. The caller must have authorized the node.
     pub(super) fn issue_leaf(
         &self,
         key: &NodeKey,
@@ -142,27 +151,32 @@ impl Keyring {
             identity.addresses.iter().copied().chain([IpAddr::V4(Ipv4Addr::LOCALHOST)]).collect();
         params.subject_alt_names.extend(addresses.into_iter().map(SanType::IpAddress));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        // Components admit every client certificate of the cluster's CA, so agents must not get one. Castrum's own API
-        // accepts their server certificate instead.
+        // Components accept every client certificate from the cluster CA, so agent nodes must not get one.
+        // Castrum's own API accepts their server certificate instead.
         if identity.role == Role::Master {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         }
-        self.issue(params, &key.0, Term { now, life: NODE_LIFE, issuer: IssuerName::Cluster }, rng)
+        self.issue(
+            params,
+            &key.0,
+            IssueParams { now, lifetime: NODE_LIFETIME, issuer: IssuerName::Cluster },
+            rng,
+        )
     }
 
     fn issue(
         &self,
         mut params: CertificateParams,
         key: &impl PublicKeyData,
-        term: Term,
+        term: IssueParams,
         rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, IssueError> {
         if term.now >= self.contents.ca_not_after {
             return Err(IssueError::AuthorityExpired(self.contents.ca_not_after));
         }
-        // What outlives its CA is refused by some verifiers, and only after years.
-        let not_after = (term.now + term.life).min(self.contents.ca_not_after);
-        let serial = date_and_number(&mut params, term.now, not_after, rng)?;
+        // Some verifiers reject a certificate that outlives its CA, and that would only show up years later.
+        let not_after = (term.now + term.lifetime).min(self.contents.ca_not_after);
+        let serial = set_validity_and_serial(&mut params, term.now, not_after, rng)?;
         let ca_key = p256(&self.contents.ca_key).map_err(IssueError::Authority)?;
         let issuer = match term.issuer {
             IssuerName::Cluster => {
@@ -182,9 +196,9 @@ impl Keyring {
 
 /// Start (Unix seconds), lifetime (seconds) and issuer of a certificate.
 #[derive(Clone, Copy)]
-struct Term {
+struct IssueParams {
     now: u64,
-    life: u64,
+    lifetime: u64,
     issuer: IssuerName,
 }
 
@@ -197,7 +211,8 @@ enum IssuerName {
     Admin,
 }
 
-/// The public key of a certificate signing request whose signature was checked; all else in the request is dropped.
+/// The public key from a certificate signing request with a valid signature. The rest of the request is
+/// ignored.
 pub(super) struct NodeKey(SubjectPublicKeyInfo);
 
 impl NodeKey {
@@ -210,7 +225,7 @@ impl NodeKey {
         Self::from_spki(&request.public_key.subject_public_key_info())
     }
 
-    /// From the key with its algorithm, as a request that was checked before had it.
+    /// Parses a public key in SPKI format, taken from a previously verified request.
     pub(super) fn from_spki(der: &[u8]) -> Result<Self, IssueError> {
         let key = SubjectPublicKeyInfo::from_der(der).map_err(IssueError::Request)?;
         let (algorithm, bytes) = (key.algorithm(), key.der_bytes());
@@ -220,7 +235,7 @@ impl NodeKey {
         if p256 || ed25519 { Ok(Self(key)) } else { Err(IssueError::RequestKey) }
     }
 
-    /// The sha256 of the key with its algorithm (SPKI), which is how the record names it.
+    /// The SHA-256 of the SPKI, which identifies the key in the enrollment record.
     pub(super) fn fingerprint(&self) -> Digest {
         Digest::of(&self.spki())
     }
@@ -237,7 +252,7 @@ pub(super) struct Authority {
     pub(super) not_after: u64,
 }
 
-pub(super) fn make_authority(
+pub(super) fn create_ca(
     cluster: &ClusterId,
     key: &Secret,
     now: u64,
@@ -247,8 +262,8 @@ pub(super) fn make_authority(
     params.distinguished_name.push(DnType::CommonName, format!("castrum {cluster} CA"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let not_after = now.saturating_add(AUTHORITY_LIFE);
-    date_and_number(&mut params, now, not_after, rng)?;
+    let not_after = now.saturating_add(CA_LIFETIME);
+    set_validity_and_serial(&mut params, now, not_after, rng)?;
     let pair = p256(key).map_err(IssueError::Authority)?;
     let certificate = params.self_signed(&*pair).map_err(IssueError::Authority)?;
     Ok(Authority { der: certificate.der().to_vec(), not_after })
@@ -264,13 +279,13 @@ fn leaf_params(name: &str) -> CertificateParams {
 }
 
 /// Sets the dates and a random serial number, which it returns in hexadecimal.
-fn date_and_number(
+fn set_validity_and_serial(
     params: &mut CertificateParams,
     now: u64,
     not_after: u64,
     rng: &dyn SecureRandom,
 ) -> Result<String, IssueError> {
-    if !CREDIBLE.contains(&now) {
+    if !PLAUSIBLE_TIMES.contains(&now) {
         return Err(IssueError::Clock(now));
     }
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
@@ -293,11 +308,11 @@ fn p256(key: &Secret) -> Result<Zeroizing<KeyPair>, rcgen::Error> {
     KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256).map(Zeroizing::new)
 }
 
-/// RFC 7468.
+/// Encodes DER as PEM (RFC 7468).
 pub(super) fn pem(label: &str, der: &[u8]) -> String {
     let text = Zeroizing::new(STANDARD.encode(der));
     let mut out = format!("-----BEGIN {label}-----\n");
-    // All at once: growing would leave copies of a private key behind.
+    // Reserve up front, because reallocating would leave copies of a private key in memory.
     out.reserve(text.len() + text.len() / 64 + label.len() + 32);
     for start in (0..text.len()).step_by(64) {
         out.push_str(&text[start..text.len().min(start + 64)]);
@@ -309,7 +324,7 @@ pub(super) fn pem(label: &str, der: &[u8]) -> String {
     out
 }
 
-/// The bytes of a certificate in PEM; none if it is not one.
-pub(super) fn unpem(text: &str) -> Vec<u8> {
+/// Decodes a PEM certificate to DER. Returns an empty vector for invalid input.
+pub(super) fn pem_to_der(text: &str) -> Vec<u8> {
     CertificateDer::from_pem_slice(text.as_bytes()).map(|der| der.to_vec()).unwrap_or_default()
 }

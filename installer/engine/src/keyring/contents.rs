@@ -1,4 +1,4 @@
-//! What the sealed part of the keyring file says. It never leaves this folder in the clear.
+//! The plaintext structure of the keyring file. It is never exposed outside the `keyring` module.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use castrum_model::names::{ClusterId, NodeName};
 use castrum_model::trust::{JoinToken, VerifyingKey, exposed_token};
 use serde::{Deserialize, Serialize};
 
-use super::Enrolment;
+use super::EnrollmentRecord;
 use super::secret::{Secret, base64_text};
 
-/// Every key of the cluster, and who joined. Not `Debug`: nothing needs to print it.
+/// All keys of the cluster and the enrollment records. Deliberately not `Debug`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Contents {
@@ -26,38 +26,38 @@ pub(super) struct Contents {
     pub(super) signing_key: Secret,
     /// 32 random bytes that join tokens are derived from.
     pub(super) join_key: Secret,
-    /// The tokens of nodes that were given one before `join_key` was drawn: each is good for as long as it would have been.
+    /// Tokens issued before `join_key` was last rotated. Each stays valid until its original expiry.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) tokens: BTreeMap<NodeName, KeptToken>,
-    /// The seed of the Ed25519 key that opens nodes over SSH.
+    pub(super) tokens: BTreeMap<NodeName, StoredToken>,
+    /// The seed of the Ed25519 key for logging in to nodes over SSH.
     pub(super) ssh_seed: Secret,
-    /// The CA certificates of keyrings of this cluster that were lost, in PEM.
+    /// The CA certificates of this cluster's lost keyrings, in PEM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) former_cas: Vec<String>,
-    /// The rotation that is under way.
+    /// The key rotation in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rotation: Option<Rotation>,
-    /// How often the keys were rotated to the end.
+    /// The number of completed key rotations.
     #[serde(default)]
     pub(super) rotations: u64,
-    pub(super) enrolments: BTreeMap<NodeName, Enrolment>,
+    pub(super) enrollments: BTreeMap<NodeName, EnrollmentRecord>,
 }
 
-/// How far a rotation is, with what the stage needs beside the keys that sign.
+/// The stage of a key rotation, with the additional keys that the stage needs.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "stage", rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) enum Rotation {
-    /// The new keys are there, and do not sign yet.
+    /// The new keys exist but do not sign yet.
     Overlap {
         /// Unix seconds.
         begun: u64,
         next: NextKeys,
-        /// None where it was begun by a Castrum that left this one as it is.
+        /// `None` if the rotation was started by a Castrum version that did not rotate the SSH key.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         next_ssh: Option<Secret>,
     },
-    /// The new keys sign. Of those before nothing is left that is secret, but for the one that logs in: some node may have gone
-    /// back to what it ran when it knew no other.
+    /// The new keys sign. The only old secret that remains is the SSH key, because a node may have rolled
+    /// back to a configuration that accepts only that key.
     Reissue {
         /// Unix seconds.
         begun: u64,
@@ -69,10 +69,10 @@ pub(super) enum Rotation {
     },
 }
 
-/// A join token that is not derived any more.
+/// A stored join token, which cannot be derived from the current join key.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
-pub(super) struct KeptToken(#[serde(with = "exposed_token")] pub(super) JoinToken);
+pub(super) struct StoredToken(#[serde(with = "exposed_token")] pub(super) JoinToken);
 
 /// Keys that do not sign yet.
 #[derive(Serialize, Deserialize)]

@@ -225,7 +225,7 @@ impl<R: BufRead, M: DeserializeOwned> EncryptedFile<R, M> {
         match (version.parse(), metadata) {
             (Ok(FORMAT_VERSION), Some(metadata)) => Ok(Self { metadata, path, header, payload: input }),
             (Ok(found), _) if found > FORMAT_VERSION => {
-                Err(KeyringError::NewerFormat { path, found, known: FORMAT_VERSION })
+                Err(KeyringError::NewerFormat { path, found, supported: FORMAT_VERSION })
             }
             _ => Err(KeyringError::Altered { path }),
         }

@@ -11,206 +11,211 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::{Digest, NodeName};
-use castrum_model::trust::{JoinRequest, JoinTerms, JoinToken};
+use castrum_model::trust::{JoinClaims, JoinRequest, JoinToken};
 use ring::rand::SecureRandom;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::certificate::NodeKey;
-use super::contents::KeptToken;
+use super::contents::StoredToken;
 use super::secret::{Secret, base64_text};
-use super::{EnrolError, IssueError, IssuedCertificate, Keyring, NodeIdentity};
+use super::{EnrollError, IssueError, IssuedCertificate, Keyring, NodeIdentity};
 
-/// What the keyring remembers about one node. Not a secret.
+/// The keyring's enrollment record for one node. Not a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Enrolment {
-    /// Which machine of that name.
+pub struct EnrollmentRecord {
+    /// Distinguishes successive machines with the same node name.
     pub incarnation: u64,
-    /// The unix second from which on its token is worth nothing.
+    /// The expiry time of the join token, in Unix seconds.
     pub token_expires: u64,
-    /// The key that joined, once one has.
+    /// The key that the node joined with. `None` until the node joins.
     pub key: Option<EnrolledKey>,
 }
 
-/// The one key that a token was spent on.
+/// The key that a node joined with. A join token is valid for one key only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnrolledKey {
     /// The sha256 of the public key with its algorithm (SPKI).
     pub spki_sha256: Digest,
     /// The serial number of the latest certificate, in hexadecimal.
     pub serial: String,
-    /// The unix second in which the latest certificate ends.
+    /// The expiry time of the latest certificate, in Unix seconds.
     pub not_after: u64,
-    /// The unix second in which the node joined.
+    /// The time when the node joined, in Unix seconds.
     pub joined: u64,
-    /// The public key itself (SPKI, DER); empty in a keyring of a Castrum that did not keep it.
+    /// The public key (SPKI, DER). Empty in keyrings from Castrum versions that did not store it.
     #[serde(default, with = "base64_text", skip_serializing_if = "Vec::is_empty")]
     pub public_key: Vec<u8>,
-    /// The unix second in which the latest certificate was signed.
+    /// The issue time of the latest certificate, in Unix seconds.
     #[serde(default)]
     pub issued: u64,
-    /// The sha256 of the certificate of the CA that has signed it.
+    /// The SHA-256 of the issuing CA's certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authority: Option<Digest>,
-    /// The latest certificate in PEM, if it is another one than the node got when it joined.
+    /// The latest certificate in PEM, if it was renewed after the node joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
-    /// Whether the certificate before it had ended when it was signed.
+    /// Whether the previous certificate had already expired when this one was issued.
     #[serde(default)]
-    pub after_end: bool,
-    /// The machine's SSH host keys as it proved them, each `TYPE BASE64`: what to pin from now on.
+    pub renewed_after_expiry: bool,
+    /// The pinned SSH host keys from the node's join request, each as `TYPE BASE64`.
     pub host_keys: BTreeSet<String>,
 }
 
 impl Keyring {
-    /// The token for the boot data of `node`, good until the unix second `expires`.
+    /// Returns the join token for the user data of `node`, valid until `expires` (Unix seconds).
     ///
-    /// Asked again for the same machine, it is the same token with the expiry of the first time, so that rendered boot
-    /// data does not change; only a token that expired unused is made anew. A higher incarnation forgets the machine
-    /// before it.
+    /// Repeated calls for the same incarnation return the same token with its original expiry, so that the
+    /// user data does not change. Only a token that expired unused is replaced. A higher incarnation discards
+    /// the previous machine's record.
     pub fn offer_token(
         &mut self,
         node: &NodeName,
         incarnation: u64,
         expires: u64,
         now: u64,
-    ) -> Result<JoinToken, EnrolError> {
-        let known = self.contents.enrolments.get(node);
-        if let Some(known) = known.filter(|known| known.incarnation > incarnation) {
-            let current = known.incarnation;
-            return Err(EnrolError::OtherIncarnation { node: node.clone(), asked: incarnation, current });
+    ) -> Result<JoinToken, EnrollError> {
+        let record = self.contents.enrollments.get(node);
+        if let Some(record) = record.filter(|record| record.incarnation > incarnation) {
+            let current = record.incarnation;
+            return Err(EnrollError::OtherIncarnation {
+                node: node.clone(),
+                requested: incarnation,
+                current,
+            });
         }
-        let keep = known.is_some_and(|known| {
-            known.incarnation == incarnation && (known.key.is_some() || known.token_expires > now)
+        let keep = record.is_some_and(|record| {
+            record.incarnation == incarnation && (record.key.is_some() || record.token_expires > now)
         });
         if !keep {
             if expires <= now {
-                return Err(EnrolError::Expired { node: node.clone(), expired: expires });
+                return Err(EnrollError::Expired { node: node.clone(), expired: expires });
             }
-            let fresh = Enrolment { incarnation, token_expires: expires, key: None };
-            self.contents.enrolments.insert(node.clone(), fresh);
+            let fresh = EnrollmentRecord { incarnation, token_expires: expires, key: None };
+            self.contents.enrollments.insert(node.clone(), fresh);
             self.contents.tokens.remove(node);
         }
         self.token(node)
     }
 
-    /// The token that `node` was given, to check the proof of its SSH host keys with.
-    pub fn token(&self, node: &NodeName) -> Result<JoinToken, EnrolError> {
-        let known = self.enrolment(node).ok_or_else(|| EnrolError::Unknown(node.clone()))?;
-        if let Some(kept) = self.contents.tokens.get(node) {
-            return Ok(kept.0.clone());
+    /// Returns the token issued to `node`, for verifying the proof of its SSH host keys.
+    pub fn token(&self, node: &NodeName) -> Result<JoinToken, EnrollError> {
+        let record = self.enrollment(node).ok_or_else(|| EnrollError::Unknown(node.clone()))?;
+        if let Some(stored) = self.contents.tokens.get(node) {
+            return Ok(stored.0.clone());
         }
         let join_key = self.contents.join_key.array().map(Zeroizing::new);
         let join_key = join_key
-            .ok_or_else(|| EnrolError::Issue { node: node.clone(), source: IssueError::KeyLength })?;
-        let terms = JoinTerms {
+            .ok_or_else(|| EnrollError::Issue { node: node.clone(), source: IssueError::KeyLength })?;
+        let terms = JoinClaims {
             cluster: self.cluster(),
             node,
-            incarnation: known.incarnation,
-            expires: known.token_expires,
+            incarnation: record.incarnation,
+            expires: record.token_expires,
         };
         Ok(JoinToken::derive(&join_key, &terms))
     }
 
-    /// Lets a node join: checks its proof, spends its token on its key, and gives that key a certificate.
+    /// Enrolls a node: verifies its proof, binds its token to its key, and issues a certificate for that key.
     ///
-    /// The same request may come again: a key that joined gets another certificate, even after the token expired. Hand
-    /// the certificate out only after the keyring was saved, which [`super::KeyringFile::update`] does in this order.
-    pub fn enrol(
+    /// The request may be repeated: an enrolled key gets another certificate, even after the token has
+    /// expired. Release the certificate only after saving the keyring, as [`super::KeyringFile::update`]
+    /// does.
+    pub fn enroll(
         &mut self,
         request: &JoinRequest,
         identity: &NodeIdentity,
         now: u64,
         rng: &dyn SecureRandom,
-    ) -> Result<IssuedCertificate, EnrolError> {
+    ) -> Result<IssuedCertificate, EnrollError> {
         let node = &identity.node;
-        let said = &request.statement;
-        if said.node != *node {
-            return Err(EnrolError::OtherNode { asked: said.node.clone(), from: node.clone() });
+        let statement = &request.statement;
+        if statement.node != *node {
+            return Err(EnrollError::OtherNode { requested: statement.node.clone(), from: node.clone() });
         }
-        let known = self.enrolment(node).ok_or_else(|| EnrolError::Unknown(node.clone()))?;
-        if known.incarnation != said.incarnation {
-            let (asked, current) = (said.incarnation, known.incarnation);
-            return Err(EnrolError::OtherIncarnation { node: node.clone(), asked, current });
+        let record = self.enrollment(node).ok_or_else(|| EnrollError::Unknown(node.clone()))?;
+        if record.incarnation != statement.incarnation {
+            let (asked, current) = (statement.incarnation, record.incarnation);
+            return Err(EnrollError::OtherIncarnation { node: node.clone(), requested: asked, current });
         }
         request
             .verify(&self.token(node)?)
-            .map_err(|source| EnrolError::Proof { node: node.clone(), source })?;
-        let key = NodeKey::from_der(&said.csr)
-            .map_err(|source| EnrolError::Issue { node: node.clone(), source })?;
-        match &known.key {
+            .map_err(|source| EnrollError::Proof { node: node.clone(), source })?;
+        let key = NodeKey::from_der(&statement.csr)
+            .map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
+        match &record.key {
             Some(joined) if joined.spki_sha256 != key.fingerprint() => {
-                return Err(EnrolError::Spent(node.clone()));
+                return Err(EnrollError::TokenAlreadyUsed(node.clone()));
             }
-            None if known.token_expires <= now => {
-                return Err(EnrolError::Expired { node: node.clone(), expired: known.token_expires });
+            None if record.token_expires <= now => {
+                return Err(EnrollError::Expired { node: node.clone(), expired: record.token_expires });
             }
             Some(_) | None => {}
         }
-        let issued = self.record(&key, identity, now, rng)?;
-        if let Some(joined) = self.contents.enrolments.get_mut(node).and_then(|known| known.key.as_mut()) {
-            joined.host_keys.clone_from(&said.host_keys);
+        let issued = self.issue_and_record(&key, identity, now, rng)?;
+        if let Some(joined) = self.contents.enrollments.get_mut(node).and_then(|record| record.key.as_mut()) {
+            joined.host_keys.clone_from(&statement.host_keys);
         }
         Ok(issued)
     }
 
-    /// Another certificate for the key that a node joined with: the keyring knows it, and nobody has to be asked. Whoever
-    /// does not have the key can do nothing with it.
+    /// Issues a new certificate for the key that a node joined with. The node is not contacted, because the
+    /// certificate is useless without its private key.
     pub fn renew(
         &mut self,
         identity: &NodeIdentity,
         now: u64,
         rng: &dyn SecureRandom,
-    ) -> Result<IssuedCertificate, EnrolError> {
+    ) -> Result<IssuedCertificate, EnrollError> {
         let node = &identity.node;
-        let known = self.enrolment(node).and_then(|known| known.key.as_ref());
-        let known = known.ok_or_else(|| EnrolError::NotEnrolled(node.clone()))?;
-        let failed = |source| EnrolError::Issue { node: node.clone(), source };
-        let key = NodeKey::from_spki(&known.public_key).map_err(failed)?;
-        if key.fingerprint() != known.spki_sha256 {
-            return Err(EnrolError::NotEnrolled(node.clone()));
+        let record = self.enrollment(node).and_then(|record| record.key.as_ref());
+        let record = record.ok_or_else(|| EnrollError::NotEnrolled(node.clone()))?;
+        let failed = |source| EnrollError::Issue { node: node.clone(), source };
+        let key = NodeKey::from_spki(&record.public_key).map_err(failed)?;
+        if key.fingerprint() != record.spki_sha256 {
+            return Err(EnrollError::NotEnrolled(node.clone()));
         }
-        let issued = self.record(&key, identity, now, rng)?;
-        if let Some(joined) = self.contents.enrolments.get_mut(node).and_then(|known| known.key.as_mut()) {
+        let issued = self.issue_and_record(&key, identity, now, rng)?;
+        if let Some(joined) = self.contents.enrollments.get_mut(node).and_then(|record| record.key.as_mut()) {
             joined.certificate = Some(issued.pem.clone());
         }
         Ok(issued)
     }
 
-    /// Forgets a node that was removed from the cluster: its token and key are worth nothing from now on.
+    /// Deletes the record of a removed node, which invalidates its token and key.
     pub fn forget(&mut self, node: &NodeName) -> bool {
         self.contents.tokens.remove(node);
-        self.contents.enrolments.remove(node).is_some()
+        self.contents.enrollments.remove(node).is_some()
     }
 
-    /// Derives tokens from another key from now on. Those that are out stay what they are, each for its own node and until it
-    /// ends: machines that are being made have them in their boot data.
+    /// Rotates the key that join tokens are derived from. Issued tokens stay valid until they expire, because
+    /// machines being created have them in their user data.
     pub(super) fn renew_join_key(&mut self, rng: &dyn SecureRandom) -> Result<(), IssueError> {
         let next = Secret::random(rng)?;
-        let given: Vec<NodeName> = self.contents.enrolments.keys().cloned().collect();
+        let given: Vec<NodeName> = self.contents.enrollments.keys().cloned().collect();
         for node in given {
             if let Ok(token) = self.token(&node) {
-                self.contents.tokens.insert(node, KeptToken(token));
+                self.contents.tokens.insert(node, StoredToken(token));
             }
         }
         self.contents.join_key = next;
         Ok(())
     }
 
-    fn record(
+    fn issue_and_record(
         &mut self,
         key: &NodeKey,
         identity: &NodeIdentity,
         now: u64,
         rng: &dyn SecureRandom,
-    ) -> Result<IssuedCertificate, EnrolError> {
+    ) -> Result<IssuedCertificate, EnrollError> {
         let node = &identity.node;
         let issued = self.issue_leaf(key, identity, now, rng);
-        let issued = issued.map_err(|source| EnrolError::Issue { node: node.clone(), source })?;
+        let issued = issued.map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
         let authority = Some(Digest::of(&self.contents.ca_certificate));
-        if let Some(known) = self.contents.enrolments.get_mut(node) {
-            let before = known.key.take();
-            known.key = Some(EnrolledKey {
+        if let Some(record) = self.contents.enrollments.get_mut(node) {
+            let before = record.key.take();
+            record.key = Some(EnrolledKey {
                 spki_sha256: key.fingerprint(),
                 serial: issued.serial.clone(),
                 not_after: issued.not_after,
@@ -221,7 +226,7 @@ impl Keyring {
                     .as_ref()
                     .and_then(|before| before.certificate.as_ref())
                     .map(|_| issued.pem.clone()),
-                after_end: before.as_ref().is_some_and(|before| before.not_after <= now),
+                renewed_after_expiry: before.as_ref().is_some_and(|before| before.not_after <= now),
                 joined: before.as_ref().map_or(now, |before| before.joined),
                 host_keys: before.map(|before| before.host_keys).unwrap_or_default(),
             });

@@ -1,4 +1,4 @@
-//! What can go wrong with the keyring, and what to do about it.
+//! Keyring errors and their hints.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,102 +8,102 @@ use castrum_model::trust::TrustError;
 
 use crate::state::StateError;
 
-/// Making keys or certificates failed.
+/// An error from generating keys or issuing certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
-    /// The system gave no random bytes.
-    #[error("cannot draw random bytes")]
+    /// The system's random number generator failed.
+    #[error("failed to generate random bytes")]
     Random,
-    /// The signing key in the keyring is none.
+    /// The keyring's signing key is invalid.
     #[error("the signing key in the keyring is not an Ed25519 key")]
     SigningKey,
-    /// The CA in the keyring is none.
+    /// The keyring's CA key or certificate is invalid.
     #[error("the CA in the keyring is not usable")]
     Authority(#[source] rcgen::Error),
     /// A symmetric key in the keyring does not have 32 bytes.
     #[error("a key in the keyring does not have 32 bytes")]
     KeyLength,
-    /// The SSH key could not be written.
+    /// The SSH key could not be encoded.
     #[error("cannot encode the SSH key")]
     SshKey(#[source] russh::keys::ssh_key::Error),
-    /// The request cannot be read, or its signature does not fit its key.
-    #[error("cannot accept the certificate signing request")]
+    /// The request cannot be parsed, or its signature does not match its key.
+    #[error("the certificate signing request is invalid")]
     Request(#[source] rcgen::Error),
-    /// The request is larger than any honest one.
-    #[error("the certificate signing request has {0} bytes")]
+    /// The request exceeds the size limit.
+    #[error("the certificate signing request is too large ({0} bytes)")]
     RequestTooLarge(usize),
-    /// The key is of a kind that nothing of ours makes.
+    /// The request uses an unsupported key type.
     #[error("the certificate signing request is not for an ECDSA P-256 or Ed25519 key")]
     RequestKey,
-    /// The certificate could not be written or signed.
+    /// The certificate could not be encoded or signed.
     #[error("cannot sign the certificate")]
     Sign(#[source] rcgen::Error),
     /// The clock of this machine is wrong by decades.
-    #[error("the clock says second {0} since 1970, which cannot be now")]
+    #[error("the system clock is wrong: it reports Unix time {0}")]
     Clock(u64),
-    /// The CA's ten years are over.
-    #[error("the cluster's CA certificate ended at second {0} since 1970")]
+    /// The CA certificate has passed its ten-year lifetime.
+    #[error("the cluster's CA certificate expired at Unix time {0}")]
     AuthorityExpired(u64),
-    /// A rotation was begun before, and is not at its end.
-    #[error("a rotation of the keys is under way already")]
-    RotationUnderWay,
-    /// The old CA cannot be left yet.
-    #[error("node `{0}` has no certificate of the new CA yet")]
+    /// An earlier key rotation has not finished.
+    #[error("a key rotation is already in progress")]
+    RotationInProgress,
+    /// The old CA cannot be retired, because a node still uses it.
+    #[error("node `{0}` has no certificate from the new CA yet")]
     NotReissued(NodeName),
 }
 
-/// A node may not join, or not like this.
+/// The reason why a node's enrollment failed.
 #[derive(Debug, thiserror::Error)]
-pub enum EnrolError {
-    /// No token was ever made for this node.
-    #[error("node `{0}` was not asked to join")]
+pub enum EnrollError {
+    /// No token was ever issued for this node.
+    #[error("no join token was issued for node `{0}`")]
     Unknown(NodeName),
-    /// The request speaks of another node than the one that it came from.
-    #[error("a join request of node `{asked}` came from node `{from}`")]
+    /// The request names a different node than the one that sent it.
+    #[error("node `{from}` sent a join request for node `{requested}`")]
     OtherNode {
         /// The name in the request.
-        asked: NodeName,
-        /// The node that the installer was talking to.
+        requested: NodeName,
+        /// The node that sent the request.
         from: NodeName,
     },
     /// The request comes from a machine that was replaced, or that does not exist yet.
-    #[error("node `{node}` asks as incarnation {asked}, but it is at incarnation {current}")]
+    #[error("node `{node}` requested incarnation {requested}, but its current incarnation is {current}")]
     OtherIncarnation {
         /// The node.
         node: NodeName,
-        /// What the request or the caller said.
-        asked: u64,
-        /// What the keyring says.
+        /// The incarnation in the request.
+        requested: u64,
+        /// The incarnation in the keyring.
         current: u64,
     },
-    /// The time to join is over.
-    #[error("the join token of node `{node}` expired at second {expired} since 1970")]
+    /// The join token has expired.
+    #[error("the join token of node `{node}` expired at Unix time {expired}")]
     Expired {
         /// The node.
         node: NodeName,
-        /// When.
+        /// The expiry time in Unix seconds.
         expired: u64,
     },
     /// The token was used by another key pair.
-    #[error("the join token of node `{0}` is spent: another key joined with it")]
-    Spent(NodeName),
+    #[error("the join token of node `{0}` was already used with a different key")]
+    TokenAlreadyUsed(NodeName),
     /// The node has not joined with this key.
     #[error("node `{0}` has not joined with this key")]
     NotEnrolled(NodeName),
-    /// The proof is not one.
-    #[error("node `{node}` did not prove its join token")]
+    /// The proof of the join token is invalid.
+    #[error("node `{node}` failed to prove that it has its join token")]
     Proof {
         /// The node.
         node: NodeName,
-        /// Why.
+        /// The cause.
         source: TrustError,
     },
-    /// The certificate could not be made.
+    /// The certificate could not be issued.
     #[error("cannot issue a certificate for node `{node}`")]
     Issue {
         /// The node.
         node: NodeName,
-        /// Why.
+        /// The cause.
         source: IssueError,
     },
     /// The keyring file could not be read or written.
@@ -111,12 +111,12 @@ pub enum EnrolError {
     Keyring(#[from] KeyringError),
 }
 
-impl EnrolError {
-    /// What a person can do about it.
-    pub fn remedy(&self) -> String {
+impl EnrollError {
+    /// Returns the suggested next step for the user.
+    pub fn hint(&self) -> String {
         match self {
             Self::Unknown(_) | Self::OtherNode { .. } => {
-                "check which machine sends this: it may be of another cluster".into()
+                "check which machine sent the request; it may belong to another cluster".into()
             }
             Self::OtherIncarnation { node, .. } => {
                 format!("destroy the machine that was replaced, or replace `{node}` again")
@@ -124,73 +124,76 @@ impl EnrolError {
             Self::Expired { node, .. } => {
                 format!("replace `{node}`, or run `castrum apply` to give it a new token")
             }
-            Self::Spent(node) | Self::NotEnrolled(node) => {
+            Self::TokenAlreadyUsed(node) | Self::NotEnrolled(node) => {
                 format!(
-                    "if you did not reinstall `{node}`, somebody else has its token: look into it; then replace `{node}`"
+                    "if you did not reinstall `{node}`, its join token may have been stolen; investigate, \
+                     then replace `{node}`"
                 )
             }
             Self::Proof { node, .. } => {
-                format!("replace `{node}`: its boot data does not belong to this keyring")
+                format!("replace `{node}`; its user data was not created with this keyring")
             }
-            Self::Issue { source: IssueError::Clock(_), .. } => "set the clock of this machine".into(),
-            Self::Issue { node, .. } => format!("read the agent's log on `{node}`, then replace it"),
-            Self::Keyring(error) => error.remedy(),
+            Self::Issue { source: IssueError::Clock(_), .. } => {
+                "correct the system clock on this machine".into()
+            }
+            Self::Issue { node, .. } => format!("check the agent's log on `{node}`, then replace the node"),
+            Self::Keyring(error) => error.hint(),
         }
     }
 }
 
-/// The keyring file cannot be used.
+/// An error from reading, decrypting or writing the keyring.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringError {
-    /// There is none.
-    #[error("there is no keyring at {}", path.display())]
+    /// The keyring does not exist.
+    #[error("keyring not found at {}", path.display())]
     Missing {
-        /// Where it was looked for.
+        /// The expected location.
         path: PathBuf,
     },
-    /// There is one already.
-    #[error("there is a keyring at {} already", path.display())]
+    /// A keyring already exists.
+    #[error("a keyring already exists at {}", path.display())]
     Exists {
-        /// Where.
+        /// The existing keyring.
         path: PathBuf,
     },
     /// A file could not be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// A file could not be written; what was there before still is.
+    /// A file could not be written. Its previous content is unchanged.
     #[error("cannot write {}", path.display())]
     Write {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// Another process holds the lock for longer than any change takes.
-    #[error("another process holds {}", path.display())]
+    /// Waiting for another process to release the lock timed out.
+    #[error("{} is locked by another process", path.display())]
     Busy {
         /// The lock file.
         path: PathBuf,
     },
-    /// The file is something else.
+    /// The file is not a keyring.
     #[error("{} is not a keyring", path.display())]
     NotAKeyring {
-        /// Which.
+        /// The file.
         path: PathBuf,
     },
-    /// The file is of a later Castrum.
-    #[error("{} has format version {found}; this Castrum knows {known}", path.display())]
+    /// The file was written by a newer Castrum.
+    #[error("{} has format version {found}, but this Castrum supports only version {supported}", path.display())]
     NewerFormat {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Its version.
+        /// The file's format version.
         found: u64,
-        /// The latest that we can read.
-        known: u64,
+        /// The newest supported format version.
+        supported: u64,
     },
     /// The file has format version 1, which was not an age file.
     #[error("{} has the encryption format of an older Castrum, which this version cannot read", path.display())]
@@ -199,69 +202,69 @@ pub enum KeyringError {
         path: PathBuf,
     },
     /// The file belongs to another cluster.
-    #[error("{} is the keyring of cluster {found}, not of {wanted}", path.display())]
+    #[error("{} is the keyring of cluster {found}, not of cluster {expected}", path.display())]
     OtherCluster {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Whose it is.
+        /// The cluster ID in the file.
         found: ClusterId,
-        /// Whose it should be.
-        wanted: ClusterId,
+        /// The expected cluster ID.
+        expected: ClusterId,
     },
     /// The end of the file is missing.
-    #[error("{} is cut off", path.display())]
+    #[error("{} is truncated", path.display())]
     Truncated {
-        /// Which.
+        /// The file.
         path: PathBuf,
     },
-    /// The file was changed by something that is not Castrum.
-    #[error("{} was altered", path.display())]
+    /// The file fails authentication.
+    #[error("{} is corrupt or was modified outside Castrum", path.display())]
     Altered {
-        /// Which.
+        /// The file.
         path: PathBuf,
     },
-    /// The passphrase does not open it.
-    #[error("the passphrase does not open {}", path.display())]
+    /// The passphrase does not decrypt the file.
+    #[error("wrong passphrase for {}", path.display())]
     WrongPassphrase {
-        /// Which.
+        /// The file.
         path: PathBuf,
     },
-    /// The key file does not open it.
-    #[error("the sealing key {} does not open {}", key.display(), path.display())]
-    WrongSealingKey {
+    /// No key in the key file decrypts the file.
+    #[error("the key file {} does not decrypt {}", key.display(), path.display())]
+    WrongKeyFile {
         /// The keyring.
         path: PathBuf,
         /// The key file.
         key: PathBuf,
     },
-    /// It was sealed with a passphrase, and none was given.
-    #[error("{} is sealed with a passphrase", path.display())]
+    /// The file is encrypted with a passphrase, but none was given.
+    #[error("{} is encrypted with a passphrase, but none is set", path.display())]
     NeedsPassphrase {
-        /// Which.
+        /// The file.
         path: PathBuf,
     },
-    /// It was sealed with a key file, and a passphrase was given.
-    #[error("{} is sealed with a key file, not with a passphrase", path.display())]
+    /// The file is encrypted with a key file, but a passphrase was given.
+    #[error("{} is encrypted with a key file, not with a passphrase", path.display())]
     NeedsKeyFile {
-        /// Which.
+        /// The file.
         path: PathBuf,
     },
-    /// The sealing key is not on this machine.
-    #[error("there is no sealing key at {}", key.display())]
-    SealingKeyMissing {
-        /// Where it was looked for.
+    /// The key file does not exist on this machine.
+    #[error("the key file that decrypts the keyring was not found at {}", key.display())]
+    KeyFileMissing {
+        /// The expected location.
         key: PathBuf,
     },
-    /// The sealing key's file holds something else.
-    #[error("{} is not a sealing key", key.display())]
-    SealingKeyInvalid {
-        /// Which.
+    /// The key file is not an age identity file.
+    #[error("{} is not a valid key file", key.display())]
+    KeyFileInvalid {
+        /// The key file.
         key: PathBuf,
     },
-    /// Others may read or change a secret file.
-    #[error("{} is open to others (mode {mode:04o})", path.display())]
+    /// Other users can read or change a secret file.
+    #[error("{} is accessible to other users (mode {mode:04o})", path.display())]
     Exposed {
-        /// Which.
+        /// The file.
         path: PathBuf,
         /// Its permission bits.
         mode: u32,
@@ -272,69 +275,90 @@ pub enum KeyringError {
     /// age accepts only text as a passphrase.
     #[error("the passphrase for the keyring is not valid UTF-8")]
     PassphraseNotUtf8,
-    /// Neither `XDG_CONFIG_HOME` nor `HOME` says where the sealing key is.
-    #[error("no folder for the sealing key: neither XDG_CONFIG_HOME nor HOME is an absolute path")]
-    NoConfigFolder,
-    /// The seal is right, but what is in it is not what this Castrum knows.
-    #[error("{} was opened, but holds something else than keys of this cluster", path.display())]
+    /// Neither `XDG_CONFIG_HOME` nor `HOME` gives a directory for the key file.
+    #[error("cannot locate the key file: neither `XDG_CONFIG_HOME` nor `HOME` is an absolute path")]
+    NoConfigDir,
+    /// The file was decrypted, but its content cannot be parsed or belongs to another cluster.
+    #[error("{} was decrypted, but does not contain valid keys for this cluster", path.display())]
     Unreadable {
-        /// Which.
+        /// The file.
         path: PathBuf,
     },
-    /// The place of the project's state cannot be used.
-    #[error("cannot use the keyring in the place of the state")]
+    /// The state backend failed.
+    #[error("failed to access the keyring in the state backend")]
     State(#[from] StateError),
-    /// The keys could not be made, or those in the file are not usable.
-    #[error("the keys of the keyring are not usable")]
+    /// Keys could not be generated, or the stored keys are invalid.
+    #[error("a keyring key operation failed")]
     Keys(#[from] IssueError),
 }
 
 impl KeyringError {
-    /// What a person can do about it.
-    pub fn remedy(&self) -> String {
+    /// Returns the suggested next step for the user.
+    pub fn hint(&self) -> String {
         match self {
-            Self::State(error) => error.remedy(),
-            Self::Exists { path } => format!("move {} away if the cluster should get new keys", path.display()),
-            Self::Read { path, .. } | Self::Write { path, .. } => {
-                format!("check the permissions of {} and the space on its disk", path.display())
+            Self::State(error) => error.hint(),
+            Self::Exists { path } => {
+                format!("to give the cluster new keys, move {} elsewhere first", path.display())
             }
-            Self::Busy { path } => format!("wait for it to end; `fuser {}` names it", path.display()),
-            Self::NewerFormat { .. } | Self::Unreadable { .. } => "use the Castrum that wrote it, or a later one".into(),
-            Self::OtherCluster { .. } => "run in the working folder of this cluster, or restore its own keyring".into(),
-            Self::WrongPassphrase { .. } | Self::NeedsPassphrase { .. } => {
-                "set CASTRUM_KEYRING_PASSPHRASE, or CASTRUM_KEYRING_PASSPHRASE_FILE, to the passphrase it was sealed with; for a backup \
-                 from before `keys reseal`, CASTRUM_BACKUP_PASSPHRASE"
+            Self::Read { path, .. } | Self::Write { path, .. } => {
+                format!("check the permissions of {} and the free disk space", path.display())
+            }
+            Self::Busy { path } => {
+                format!("wait for the other process to finish; `fuser {}` shows its ID", path.display())
+            }
+            Self::NewerFormat { .. } | Self::Unreadable { .. } => {
+                "use the Castrum version that wrote the file, or a later one".into()
+            }
+            Self::OtherCluster { .. } => {
+                "run the command in this cluster's project directory, or restore this cluster's keyring"
                     .into()
             }
-            Self::NeedsKeyFile { .. } => "unset CASTRUM_KEYRING_PASSPHRASE and CASTRUM_KEYRING_PASSPHRASE_FILE".into(),
-            Self::SealingKeyMissing { key }
-            | Self::SealingKeyInvalid { key }
-            | Self::WrongSealingKey { key, .. } => {
+            Self::WrongPassphrase { .. } | Self::NeedsPassphrase { .. } => {
+                "set CASTRUM_KEYRING_PASSPHRASE or CASTRUM_KEYRING_PASSPHRASE_FILE to the passphrase that \
+                 the file was encrypted with; for a backup created before `castrum keys reseal`, set \
+                 CASTRUM_BACKUP_PASSPHRASE"
+                    .into()
+            }
+            Self::NeedsKeyFile { .. } => {
+                "unset CASTRUM_KEYRING_PASSPHRASE and CASTRUM_KEYRING_PASSPHRASE_FILE".into()
+            }
+            Self::KeyFileMissing { key } | Self::KeyFileInvalid { key } | Self::WrongKeyFile { key, .. } => {
                 format!(
-                    "copy {} from the machine that made this cluster; if it is lost for good, remove the keyring, and `castrum recover` \
-                     makes another",
+                    "copy {} from the machine that created this cluster; if the key is permanently lost, \
+                     remove the keyring and run `castrum recover` to create a new one",
                     key.display()
                 )
             }
-            Self::Exposed { path, .. } => format!("run `chmod 600 {}`, and ask who has read it", path.display()),
-            Self::EmptyPassphrase => "give a passphrase, or unset CASTRUM_KEYRING_PASSPHRASE to use a key file".into(),
-            Self::NoConfigFolder => "set HOME, or XDG_CONFIG_HOME, to an absolute path".into(),
+            Self::Exposed { path, .. } => format!(
+                "run `chmod 600 {}`, and check whether other users have read the file",
+                path.display()
+            ),
+            Self::EmptyPassphrase => {
+                "set a passphrase, or unset CASTRUM_KEYRING_PASSPHRASE to use a key file".into()
+            }
+            Self::NoConfigDir => "set HOME, or XDG_CONFIG_HOME, to an absolute path".into(),
             Self::PassphraseNotUtf8 => "use a passphrase that is UTF-8 text".into(),
             Self::OldFormat { .. } => {
-                "use the Castrum that wrote it; or move the keyring and its file in `~/.config/castrum/keys/` away, run `castrum recover`, \
-                 and take new backups"
+                "use the Castrum version that wrote the file; or move the keyring and its key file in \
+                 `~/.config/castrum/keys/` elsewhere, run `castrum recover`, and create new backups"
                     .into()
             }
-            Self::Keys(IssueError::Clock(_)) => "set the clock of this machine".into(),
-            Self::Keys(IssueError::RotationUnderWay) => "`castrum apply` takes it to its end; `castrum keys` shows how far it is".into(),
-            Self::Keys(IssueError::NotReissued(_)) => "run `castrum apply` again, which signs its certificate anew".into(),
-            Self::Missing { .. } => {
-                "restore it from a backup, or have `castrum recover` make a new one; nodes keep running without it".into()
+            Self::Keys(IssueError::Clock(_)) => "correct the system clock on this machine".into(),
+            Self::Keys(IssueError::RotationInProgress) => {
+                "run `castrum apply` to finish the rotation; `castrum keys` shows its progress".into()
             }
-            Self::Truncated { .. }
-            | Self::Altered { .. }
-            | Self::NotAKeyring { .. }
-            | Self::Keys(_) => "restore it from a backup of the working folder; nodes keep running without it".into(),
+            Self::Keys(IssueError::NotReissued(_)) => {
+                "run `castrum apply` again to reissue the node's certificate".into()
+            }
+            Self::Missing { .. } => {
+                "restore the keyring from a backup, or run `castrum recover` to create a new one; nodes \
+                 keep running without it"
+                    .into()
+            }
+            Self::Truncated { .. } | Self::Altered { .. } | Self::NotAKeyring { .. } | Self::Keys(_) => {
+                "restore the keyring from a backup of the project directory; nodes keep running without it"
+                    .into()
+            }
         }
     }
 }

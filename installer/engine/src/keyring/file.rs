@@ -26,7 +26,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 #[serde(deny_unknown_fields)]
 struct Metadata {
     cluster: ClusterId,
-    /// The length of the plaintext. It tells a truncated file from an altered one.
+    /// The length of the plaintext, which distinguishes a truncated file from a modified one.
     size: u32,
 }
 
@@ -57,7 +57,7 @@ impl KeyringFile {
         Self { storage, cluster, unlock, lock_timeout: LOCK_TIMEOUT }
     }
 
-    /// Where it is.
+    /// The location of the keyring.
     pub fn path(&self) -> &Path {
         self.storage.path()
     }
@@ -67,13 +67,13 @@ impl KeyringFile {
         self.storage.exists()
     }
 
-    /// Makes the keyring of a new cluster, and its sealing key if that is a file. Refused if there is one already.
+    /// Creates the keyring of a new cluster, and its key file if needed. Fails if a keyring already exists.
     pub fn create(&self, now: u64, rng: &dyn SecureRandom) -> Result<Keyring, KeyringError> {
-        self.create_after(Vec::new(), now, rng)
+        self.create_replacement(Vec::new(), now, rng)
     }
 
-    /// Makes the keyring of a cluster that has lost the one before, whose CA certificates are `former_cas`.
-    pub fn create_after(
+    /// Creates a replacement for lost keyrings, whose CA certificates are `former_cas`.
+    pub fn create_replacement(
         &self,
         former_cas: Vec<String>,
         now: u64,
@@ -83,7 +83,7 @@ impl KeyringFile {
         if self.exists()? {
             return Err(KeyringError::Exists { path: self.path().to_path_buf() });
         }
-        let keyring = Keyring::generate(self.cluster.clone(), now, rng)?.succeeding(former_cas);
+        let keyring = Keyring::generate(self.cluster.clone(), now, rng)?.with_former_cas(former_cas);
         self.save(&keyring, &self.unlock.initial_key()?)?;
         Ok(keyring)
     }
@@ -93,8 +93,8 @@ impl KeyringFile {
         self.load().map(|(keyring, _)| keyring)
     }
 
-    /// Opens the keyring, or makes it if there is none. Only for a cluster that has no nodes yet: those that exist do
-    /// not trust new keys.
+    /// Opens the keyring, or creates it if it is missing. Use this only for a cluster without nodes, because
+    /// existing nodes do not trust new keys.
     pub fn open_or_create(&self, now: u64, rng: &dyn SecureRandom) -> Result<Keyring, KeyringError> {
         if self.exists()? {
             return self.open();
@@ -106,17 +106,17 @@ impl KeyringFile {
         }
     }
 
-    /// Reads, changes and saves, while no other process can. If `change` fails, nothing is saved; what it gives is
-    /// handed out only after the file is safely on disk.
+    /// Reads, changes and saves the keyring under an exclusive lock. Saves nothing if `change` fails. Returns
+    /// the result of `change` only after the write is durable.
     pub fn update<T, E: From<KeyringError>>(
         &self,
         change: impl FnOnce(&mut Keyring) -> Result<T, E>,
     ) -> Result<T, E> {
         let _lock = self.lock()?;
         let (mut keyring, key) = self.load()?;
-        let given = change(&mut keyring)?;
+        let result = change(&mut keyring)?;
         self.save(&keyring, &key)?;
-        Ok(given)
+        Ok(result)
     }
 
     /// Encrypts the keyring with a new key, which `to` protects: a new passphrase or a key file.
@@ -139,8 +139,8 @@ impl KeyringFile {
         let bytes = self.storage.read()?;
         let file = EncryptedFile::<_, Metadata>::open(FileKind::Keyring, self.path(), bytes.as_slice())?;
         if file.metadata.cluster != self.cluster {
-            let (found, wanted) = (file.metadata.cluster, self.cluster.clone());
-            return Err(KeyringError::OtherCluster { path: path(), found, wanted });
+            let (found, expected) = (file.metadata.cluster, self.cluster.clone());
+            return Err(KeyringError::OtherCluster { path: path(), found, expected });
         }
         if bytes.len() < file.header_len() + file.metadata.payload_len() {
             return Err(KeyringError::Truncated { path: path() });
@@ -155,8 +155,8 @@ impl KeyringFile {
     }
 
     fn save(&self, keyring: &Keyring, key: &EncryptionKey) -> Result<(), KeyringError> {
-        // Room for all of it, so that growing leaves no copy of a secret behind.
-        let mut json = Zeroizing::new(Vec::with_capacity(16384 + 4096 * keyring.contents.enrolments.len()));
+        // Preallocate, because reallocating would leave copies of secrets in memory.
+        let mut json = Zeroizing::new(Vec::with_capacity(16384 + 4096 * keyring.contents.enrollments.len()));
         serde_json::to_writer(&mut *json, &keyring.contents)
             .map_err(|error| KeyringError::Write { path: self.path().to_path_buf(), source: error.into() })?;
         self.save_json(&json, key)
@@ -175,7 +175,7 @@ impl KeyringFile {
         self.storage.write(&bytes)
     }
 
-    /// Held until the result is dropped, or this process ends.
+    /// Takes the write lock. It is released when the guard is dropped or the process exits.
     fn lock(&self) -> Result<Box<dyn Any + Send>, KeyringError> {
         self.storage.lock(self.lock_timeout)
     }

@@ -1,8 +1,8 @@
-//! The keyring: the only secret of a cluster, and everything that is done with it.
+//! The keyring, which holds all secrets of a cluster.
 //!
-//! It holds the cluster's CA, the key that signs manifests, the key that join tokens are derived from, the SSH key that
-//! opens nodes, and the record of which key pair joined as which node. [`Keyring`] is the opened thing in memory,
-//! [`KeyringFile`] the encrypted file that stores it.
+//! It contains the cluster CA, the manifest signing key, the key that join tokens are derived from, the SSH
+//! key for nodes, and the record of which key pair joined as which node. [`Keyring`] is the decrypted form in
+//! memory, and [`KeyringFile`] is the encrypted file.
 
 mod certificate;
 mod contents;
@@ -32,28 +32,28 @@ use russh::keys::ssh_key::private::Ed25519Keypair;
 use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
-pub use certificate::{InstallerIdentity, IssuedCertificate, NodeIdentity};
-pub use enrollment::{EnrolledKey, Enrolment};
-pub use error::{EnrolError, IssueError, KeyringError};
+pub use certificate::{ClientIdentity, IssuedCertificate, NodeIdentity};
+pub use enrollment::{EnrolledKey, EnrollmentRecord};
+pub use error::{EnrollError, IssueError, KeyringError};
 pub use file::KeyringFile;
-pub use rotation::{KeyFact, KeyUse};
+pub use rotation::{KeyInfo, KeyUse};
 pub use storage::{Storage, storage_of};
 pub use unlock::{Passphrase, Unlock};
 
 use contents::{Contents, NextKeys, Rotation};
 use secret::Secret;
 
-/// The opened keyring of one cluster.
+/// The decrypted keyring of one cluster.
 pub struct Keyring {
     contents: Contents,
     signer: Ed25519KeyPair,
 }
 
 impl Keyring {
-    /// A new keyring for `cluster` with keys drawn from `rng`; `now` is in unix seconds.
+    /// Generates a keyring for `cluster` with keys from `rng`. `now` is in Unix seconds.
     pub fn generate(cluster: ClusterId, now: u64, rng: &dyn SecureRandom) -> Result<Self, IssueError> {
         let NextKeys { ca_key, ca_certificate, ca_not_after, signing_key } =
-            NextKeys::draw(&cluster, now, rng)?;
+            NextKeys::generate(&cluster, now, rng)?;
         Self::from_contents(Contents {
             created: now,
             ca_key,
@@ -66,21 +66,21 @@ impl Keyring {
             former_cas: Vec::new(),
             rotation: None,
             rotations: 0,
-            enrolments: BTreeMap::new(),
+            enrollments: BTreeMap::new(),
             cluster,
         })
     }
 
-    /// The same keyring as the successor of one that was lost: what that one's CA vouched for stays trusted by components.
+    /// Records the CAs of lost keyrings, so that components keep trusting certificates from those CAs.
     #[must_use]
-    pub(super) fn succeeding(mut self, former_cas: Vec<String>) -> Self {
+    pub(super) fn with_former_cas(mut self, former_cas: Vec<String>) -> Self {
         self.contents.former_cas = former_cas;
         self
     }
 
     fn from_contents(contents: Contents) -> Result<Self, IssueError> {
         let signer = signer(&contents.signing_key)?;
-        // Found now rather than at the first node: these have a length that serde does not check.
+        // Serde does not check these lengths. Fail now rather than when the first node joins.
         contents.join_key.array().ok_or(IssueError::KeyLength)?;
         contents.ssh_seed.array().ok_or(IssueError::KeyLength)?;
         Ok(Self { contents, signer })
@@ -91,12 +91,12 @@ impl Keyring {
         &self.contents.cluster
     }
 
-    /// The CA certificate that everything of this cluster trusts, as TLS libraries take it.
+    /// The cluster's CA certificate in DER.
     pub fn ca_der(&self) -> CertificateDer<'static> {
         CertificateDer::from(self.contents.ca_certificate.clone())
     }
 
-    /// The CA certificate in PEM, for boot data and component files. Not a secret.
+    /// The CA certificate in PEM, for user data and component files. Not a secret.
     pub fn ca_pem(&self) -> String {
         certificate::pem("CERTIFICATE", &self.contents.ca_certificate)
     }
@@ -114,17 +114,17 @@ impl Keyring {
         Signature::from_bytes(raw)
     }
 
-    /// The key that checks what [`Keyring::sign`] made. Not a secret; boot data carries it.
+    /// The public key that verifies signatures from [`Keyring::sign`]. Nodes receive it in their user data.
     pub fn verifying_key(&self) -> VerifyingKey {
         verifying_key(&self.signer)
     }
 
-    /// The SSH key that opens the nodes of this cluster.
+    /// The SSH key for logging in to the cluster's nodes.
     pub fn ssh_key(&self) -> Result<PrivateKey, IssueError> {
         self.ssh_key_of(&self.contents.ssh_seed)
     }
 
-    /// Every SSH key that some node may ask for: that one first, and during a rotation the one before it.
+    /// All SSH keys that a node may accept: the current key, followed by the previous key during a rotation.
     pub fn ssh_keys(&self) -> Result<Vec<PrivateKey>, IssueError> {
         let former = match &self.contents.rotation {
             Some(Rotation::Reissue { former_ssh, .. }) => former_ssh.as_ref(),
@@ -153,14 +153,14 @@ impl Keyring {
         self.ssh_key_of(seed)?.public_key().to_openssh().map_err(IssueError::SshKey)
     }
 
-    /// What is recorded about `node`.
-    pub fn enrolment(&self, node: &NodeName) -> Option<&Enrolment> {
-        self.contents.enrolments.get(node)
+    /// Returns the enrollment record of `node`.
+    pub fn enrollment(&self, node: &NodeName) -> Option<&EnrollmentRecord> {
+        self.contents.enrollments.get(node)
     }
 
-    /// Every node that was ever given a token, by name.
-    pub fn enrolments(&self) -> impl Iterator<Item = (&NodeName, &Enrolment)> {
-        self.contents.enrolments.iter()
+    /// Returns the enrollment records of all nodes that were issued a token, sorted by name.
+    pub fn enrollments(&self) -> impl Iterator<Item = (&NodeName, &EnrollmentRecord)> {
+        self.contents.enrollments.iter()
     }
 }
 
@@ -178,7 +178,7 @@ impl fmt::Debug for Keyring {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Keyring")
             .field("cluster", &self.contents.cluster)
-            .field("enrolments", &self.contents.enrolments.len())
+            .field("enrollments", &self.contents.enrollments.len())
             .finish_non_exhaustive()
     }
 }

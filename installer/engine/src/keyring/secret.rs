@@ -1,4 +1,4 @@
-//! Secret bytes: wiped when dropped, and written only into the sealed part of the keyring.
+//! Secret bytes, which are zeroed on drop and serialized only into the encrypted keyring.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use super::IssueError;
 
-/// Bytes that are not printed.
+/// Secret bytes with a redacted `Debug` output.
 pub(super) struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
@@ -30,7 +30,7 @@ impl Secret {
         &self.0
     }
 
-    /// The bytes, if they are 32.
+    /// Returns the bytes as an array, or `None` if the length is not 32.
     pub(super) fn array(&self) -> Option<[u8; 32]> {
         self.0.as_slice().try_into().ok()
     }
@@ -42,7 +42,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Only `Contents` has such fields, and only the sealing code serializes it.
+/// Only `Contents` has secret fields, and it is serialized only for encryption.
 impl Serialize for Secret {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(&Zeroizing::new(STANDARD.encode(self.bytes())))
@@ -59,7 +59,7 @@ impl<'de> Deserialize<'de> for Secret {
     }
 }
 
-/// Bytes that are no secret, as base64.
+/// Serializes non-secret bytes as base64.
 pub(super) mod base64_text {
     use base64::Engine as _;
     use serde::de::Error as _;

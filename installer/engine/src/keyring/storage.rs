@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use castrum_artifacts::atomic;
 
 use super::KeyringError;
-use crate::state::{Pinned, Project, Shared, StateError};
+use crate::state::{Project, RemoteState, StateError, StateFile};
 
 /// Stores the encrypted bytes of a keyring. Writes are atomic.
 pub trait Storage: Send + Sync {
@@ -34,9 +34,9 @@ pub trait Storage: Send + Sync {
 /// Returns the storage of a project's keyring: the state bucket if the blueprint names one, otherwise a local file.
 pub fn storage_of(project: &Project) -> Result<Box<dyn Storage>, StateError> {
     let path = project.keyring_path();
-    Ok(match project.shared() {
+    Ok(match project.remote() {
         // A keyring that predates the bucket stays local until the first run uploads it.
-        Some(shared) if shared.pinned(Pinned::Keyring)?.is_some() || !path.exists() => {
+        Some(shared) if shared.pinned(StateFile::Keyring)?.is_some() || !path.exists() => {
             Box::new(BucketObject {
                 shared: Arc::clone(shared),
                 path: format!("{}/keyring", shared.name()).into(),
@@ -93,7 +93,7 @@ impl Storage for LocalFile {
 
 /// An object in the state bucket. No copy is kept on the local disk.
 struct BucketObject {
-    shared: Arc<Shared>,
+    shared: Arc<RemoteState>,
     path: PathBuf,
 }
 
@@ -103,24 +103,24 @@ impl Storage for BucketObject {
     }
 
     fn exists(&self) -> Result<bool, KeyringError> {
-        Ok(self.shared.pinned(Pinned::Keyring)?.is_some())
+        Ok(self.shared.pinned(StateFile::Keyring)?.is_some())
     }
 
     fn read(&self) -> Result<Vec<u8>, KeyringError> {
-        let bytes = self.shared.pinned(Pinned::Keyring)?;
+        let bytes = self.shared.pinned(StateFile::Keyring)?;
         Ok(bytes.ok_or_else(|| KeyringError::Missing { path: self.path.clone() })?.to_vec())
     }
 
     fn write(&self, bytes: &[u8]) -> Result<(), KeyringError> {
-        Ok(self.shared.pin(Pinned::Keyring, bytes)?)
+        Ok(self.shared.pin(StateFile::Keyring, bytes)?)
     }
 
     /// The lease excludes other processes; this lock excludes other threads.
     fn lock(&self, timeout: Duration) -> Result<Box<dyn Any + Send>, KeyringError> {
         let until = Instant::now() + timeout;
         loop {
-            match Arc::clone(&self.shared.changing).try_lock_owned() {
-                Ok(held) => return Ok(Box::new(held)),
+            match Arc::clone(&self.shared.keyring_lock).try_lock_owned() {
+                Ok(guard) => return Ok(Box::new(guard)),
                 Err(_) if Instant::now() >= until => {
                     return Err(KeyringError::Busy { path: self.path.clone() });
                 }

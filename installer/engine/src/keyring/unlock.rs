@@ -24,17 +24,17 @@ pub(super) const PASSPHRASE_ENV: &str = "CASTRUM_KEYRING_PASSPHRASE";
 /// The environment variable with the path of a file that holds the passphrase.
 pub(super) const PASSPHRASE_FILE_ENV: &str = "CASTRUM_KEYRING_PASSPHRASE_FILE";
 
-/// The environment variables with the next passphrase, as [`Unlock::next_from_env`] asks for it.
-const NEXT: [(&str, &str); 2] = [
+/// Maps each passphrase variable to the one that [`Unlock::next_from_env`] reads instead.
+const NEW_PASSPHRASE_VARS: [(&str, &str); 2] = [
     (PASSPHRASE_ENV, "CASTRUM_KEYRING_NEW_PASSPHRASE"),
     (PASSPHRASE_FILE_ENV, "CASTRUM_KEYRING_NEW_PASSPHRASE_FILE"),
 ];
 
-/// The environment variables with a passphrase that backups were sealed with before, as [`Unlock::for_backups`] asks for it.
-const FORMER: [(&str, &str); 2] =
+/// Maps each passphrase variable to the one that holds the passphrase of older backups.
+const BACKUP_PASSPHRASE_VARS: [(&str, &str); 2] =
     [(PASSPHRASE_ENV, "CASTRUM_BACKUP_PASSPHRASE"), (PASSPHRASE_FILE_ENV, "CASTRUM_BACKUP_PASSPHRASE_FILE")];
 
-/// No passphrase and no file of keys is longer than this.
+/// The size limit for passphrase files and key files, in bytes.
 const MAX_SECRET_FILE: usize = 64 * 1024;
 
 /// A passphrase; it cannot be printed.
@@ -45,7 +45,7 @@ pub struct Passphrase {
 }
 
 impl Passphrase {
-    /// Takes the bytes; one line end after them does not belong to the passphrase.
+    /// Creates a passphrase from UTF-8 bytes. Strips one trailing newline.
     pub fn new(bytes: Vec<u8>) -> Result<Self, KeyringError> {
         let mut bytes = Zeroizing::new(bytes);
         if bytes.last() == Some(&b'\n') {
@@ -91,8 +91,8 @@ pub enum Unlock {
 }
 
 impl Unlock {
-    /// What the environment says, asked through `env`: a passphrase, a file with one, or else the key of this cluster
-    /// in `$XDG_CONFIG_HOME/castrum/keys/`.
+    /// Selects the secret from the environment: a passphrase, a passphrase file, or else the cluster's key
+    /// file in `$XDG_CONFIG_HOME/castrum/keys/`.
     pub fn from_env(
         cluster: &ClusterId,
         env: &dyn Fn(&str) -> Option<OsString>,
@@ -108,30 +108,31 @@ impl Unlock {
         let absolute = |name| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
         let config =
             absolute("XDG_CONFIG_HOME").or_else(|| absolute("HOME").map(|home| home.join(".config")));
-        let config = config.ok_or(KeyringError::NoConfigFolder)?;
+        let config = config.ok_or(KeyringError::NoConfigDir)?;
         Ok(Self::KeyFile(config.join("castrum/keys").join(cluster.as_str())))
     }
 
-    /// The same of what is to open it from now on: `CASTRUM_KEYRING_NEW_PASSPHRASE`, a file that
-    /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE` names, or else a key.
+    /// Selects the new secret for re-encryption: `CASTRUM_KEYRING_NEW_PASSPHRASE`, the file in
+    /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE`, or else the key file.
     pub fn next_from_env(
         cluster: &ClusterId,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Self, KeyringError> {
-        Self::from_other_env(cluster, env, &NEXT)
+        Self::from_other_env(cluster, env, &NEW_PASSPHRASE_VARS)
     }
 
-    /// Everything that may unlock a backup, in the order to try: what unlocks the keyring now, the passphrase in
+    /// Returns the secrets to try on a backup, in order: the keyring's current secret, the passphrase in
     /// `CASTRUM_BACKUP_PASSPHRASE` or `CASTRUM_BACKUP_PASSPHRASE_FILE`, and the cluster's key file.
     pub fn for_backups(
         cluster: &ClusterId,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Vec<Self>, KeyringError> {
         let mut unlocks = vec![Self::from_env(cluster, env)?];
-        if FORMER.iter().any(|(_, former)| env(former).is_some()) {
-            unlocks.push(Self::from_other_env(cluster, env, &FORMER)?);
+        if BACKUP_PASSPHRASE_VARS.iter().any(|(_, former)| env(former).is_some()) {
+            unlocks.push(Self::from_other_env(cluster, env, &BACKUP_PASSPHRASE_VARS)?);
         }
-        let without = |name: &str| env(name).filter(|_| FORMER.iter().all(|(now, _)| *now != name));
+        let without =
+            |name: &str| env(name).filter(|_| BACKUP_PASSPHRASE_VARS.iter().all(|(now, _)| *now != name));
         unlocks.extend(Self::from_env(cluster, &without).ok());
         Ok(unlocks)
     }
@@ -165,7 +166,7 @@ impl Unlock {
         match self {
             // The passphrase unlocked the key in the header, so the rest of the header does not belong to that key.
             Self::Passphrase(_) => KeyringError::Altered { path },
-            Self::KeyFile(key) => KeyringError::WrongSealingKey { path, key: key.clone() },
+            Self::KeyFile(key) => KeyringError::WrongKeyFile { path, key: key.clone() },
         }
     }
 
@@ -202,7 +203,7 @@ impl Unlock {
 
 fn read_key_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
     read_private(path).map_err(|source| match source.kind() {
-        io::ErrorKind::NotFound => KeyringError::SealingKeyMissing { key: path.to_owned() },
+        io::ErrorKind::NotFound => KeyringError::KeyFileMissing { key: path.to_owned() },
         _ => KeyringError::Read { path: path.to_owned(), source },
     })?
 }
@@ -215,8 +216,7 @@ fn parse_keys(path: &Path, text: &[u8]) -> Result<Vec<EncryptionKey>, KeyringErr
             .map(EncryptionKey::parse)
             .collect()
     });
-    keys.filter(|keys| !keys.is_empty())
-        .ok_or_else(|| KeyringError::SealingKeyInvalid { key: path.to_owned() })
+    keys.filter(|keys| !keys.is_empty()).ok_or_else(|| KeyringError::KeyFileInvalid { key: path.to_owned() })
 }
 
 fn write_key_file(
@@ -224,19 +224,19 @@ fn write_key_file(
     text: &[u8],
     persist: fn(NamedTempFile, &Path) -> io::Result<()>,
 ) -> Result<(), KeyringError> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(atomic::directory_of(path));
-    let written = made.and_then(|()| persist(atomic::stage(path, text, 0o600)?, path));
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(atomic::directory_of(path));
+    let written = created.and_then(|()| persist(atomic::stage(path, text, 0o600)?, path));
     written.map_err(|source| KeyringError::Write { path: path.to_owned(), source })
 }
 
-/// The text of a file that only its owner may touch; whose permissions are too wide is the inner error.
+/// Reads a file that only its owner may access. The inner error reports permissions that are too open.
 fn read_private(path: &Path) -> io::Result<Result<Zeroizing<Vec<u8>>, KeyringError>> {
     let file = File::open(path)?;
     let mode = file.metadata()?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         return Ok(Err(KeyringError::Exposed { path: path.to_path_buf(), mode }));
     }
-    // Sized for the most that is read, so that no copy is left behind by growing.
+    // Preallocate, because reallocating would leave copies of the secret in memory.
     let mut text = Zeroizing::new(Vec::with_capacity(MAX_SECRET_FILE + 64));
     file.take(MAX_SECRET_FILE as u64).read_to_end(&mut text)?;
     Ok(Ok(text))

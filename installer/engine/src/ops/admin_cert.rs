@@ -69,8 +69,8 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
         .hint("run `castrum apply` to create the cluster, or `castrum recover` if `.castrum/` was lost"));
     }
     let keyring = context.keyring(&lock.pins.cluster_id)?.open()?;
-    let keys = keyring.keys().map_err(|error| Error::of(ErrorClass::Other, &error))?;
-    if !keys.former.is_empty() {
+    let keys = keyring.keys().map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+    if !keys.former_cas.is_empty() {
         return Err(Error::new(
             ErrorClass::Refused,
             "the admin router still uses the CA from before `castrum recover`",
@@ -79,7 +79,7 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
     }
     let routers = routers(context, &lock).await?;
     let issued = keyring.issue_admin(options.user, options.ttl, unix_seconds(), &SystemRandom::new());
-    let issued = issued.map_err(|error| Error::of(ErrorClass::Other, &error))?;
+    let issued = issued.map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
     let save = |name: &str, content: &str, mode: u32| {
         let path = options.directory.join(name);
         let written = write_file(&path, content.as_bytes(), mode);
@@ -91,7 +91,7 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
     let certificate = save("admin.crt", &issued.certificate.pem, 0o644)?;
     let ca = save("ca.crt", &keys.authorities.concat(), 0o644)?;
     let expires = jiff::Timestamp::from_second(issued.certificate.not_after.cast_signed());
-    let expires = expires.map_err(|error| Error::of(ErrorClass::Other, &error))?;
+    let expires = expires.map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
     let (user, serial) = (options.user.to_owned(), issued.certificate.serial.clone());
     Ok(AdminCert { user, serial, expires, certificate, key, ca, routers })
 }
@@ -103,7 +103,7 @@ async fn routers(context: &Context, lock: &Lock) -> Result<Vec<Router>, Error> {
         return Ok(Vec::new());
     };
     let (sites, desired) = context.resolve(Some(lock.clone())).await?;
-    let observed = Observed { resources: sites.observe().await.seen, ..Observed::default() };
+    let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
     let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
     let masters = masters.filter_map(|(name, node)| reach(name, node, &desired, &observed));
     let routers = masters.map(|master| {

@@ -3,31 +3,32 @@
 
 use std::path::Path;
 
-use castrum_config::stack::Undo;
+use castrum_config::stack::Reversibility;
 use castrum_model::names::Digest;
 use castrum_planner::change::{
-    Change, Holdings, begin_decommissions, begin_rollout, forget_deleted_nodes, to_back_up,
+    Change, DeployedVersions, begin_decommissions, begin_rollout, forget_deleted_nodes, to_back_up,
 };
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
-use castrum_planner::lock::{Lock, StateChange, machines};
+use castrum_planner::lock::{Lock, StateChange, machine_configs};
 use castrum_planner::plan::Progress;
 use ring::rand::SystemRandom;
 
 use super::backup::BackupSource;
-use super::context::{Context, assumed_lock};
-use super::environment::{lock_with_local_agent, nodes_hold_data, pin_artifacts, run_fleet};
+use super::context::{Context, lock_with_placeholders};
+use super::environment::{has_real_nodes, lock_with_local_agent, pin_artifacts, run_fleet};
 use super::error::{Error, ErrorClass};
 use super::files::{read_blueprint, write_blueprint};
 use super::frontend::{Confirmation, Frontend, Report};
 use super::operation::{Operation, RunResult, classify, unless_forced};
 use super::preview::{PlanReport, Preview, preview};
 use super::safeguards::{
-    pin_identities, preflight, refuse_forbidden, refuse_untold, refuse_without_keyring, warn_without_keyring,
+    pin_identities, preflight, refuse_forbidden, refuse_unapproved_irreversible, refuse_without_keyring,
+    warn_without_keyring,
 };
 use super::saved_plan::{SavedPlan, plan_digest};
-use crate::backup::Shelf;
-use crate::fleet::HandOn;
+use crate::backup::BackupStore;
+use crate::fleet::ManifestSyncScope;
 use crate::keyring::trust::unix_seconds;
 use crate::pin::pin_images;
 use crate::reconcile::{Engine, Outcome, Sites};
@@ -62,7 +63,7 @@ pub async fn plan(context: &Context, frontend: &dyn Frontend, retry: bool) -> Re
     let preview = checked_preview(context, frontend, lock.as_ref(), retry).await?;
     warn_without_keyring(context, frontend, &preview.observed)?;
     let plan = preview.plan(context, lock.as_ref())?;
-    frontend.note(&context.other_releases(lock.as_ref()));
+    frontend.note(&context.release_mismatch_notes(lock.as_ref()));
     Ok(plan)
 }
 
@@ -103,7 +104,7 @@ pub(super) struct Edit<'a> {
 impl Edit<'_> {
     fn write(&self, path: &Path) -> Result<(), Error> {
         if read_blueprint(path)? != self.from {
-            let text = "the blueprint was changed while this was looked at, and stays as it is now";
+            let text = "the blueprint was modified while this command was running, so it was not updated";
             return Err(Error::new(ErrorClass::Stale, text).hint("run the same command again"));
         }
         write_blueprint(path, self.to)
@@ -117,7 +118,7 @@ async fn checked_preview(
     lock: Option<&Lock>,
     retry: bool,
 ) -> Result<Preview, Error> {
-    let preview = preview(context, frontend, lock.cloned()).await?.trying_again(retry);
+    let preview = preview(context, frontend, lock.cloned()).await?.with_retry(retry);
     context.refuse_renamed(lock)?;
     context.refuse_overlaps(&preview)?;
     context.refuse_fixed_settings(lock, &preview)?;
@@ -135,11 +136,11 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
     preview.refuse_without_masters(lock.as_ref())?;
     let plan = preview.plan(context, lock.as_ref())?;
     if saved.is_some_and(|digest| plan_digest(&context.project, &plan.forecast).ok() != Some(digest)) {
-        let text = "the plan is stale: blueprint, lock file or world have changed since";
+        let text = "the saved plan is stale: the blueprint, the lock file or the cluster has changed";
         return Err(Error::new(ErrorClass::Stale, text)
-            .hint(format!("make it anew with `castrum plan {} --out ...`", blueprint.display())));
+            .hint(format!("create a new plan with `castrum plan {} --out ...`", blueprint.display())));
     }
-    frontend.note(&context.other_releases(lock.as_ref()));
+    frontend.note(&context.release_mismatch_notes(lock.as_ref()));
     plan.check()?;
     preflight(&preview).await?;
     refuse_without_keyring(context, &preview.observed)?;
@@ -156,11 +157,11 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
     if let Some(edit) = edit {
         edit.write(blueprint)?;
     }
-    let next = back_up_before(context, frontend, next, &plan.changes, &plan.holdings).await?;
-    let (engine, desired, lock) = start(operation, preview, &plan.holdings, next).await?;
+    let next = back_up_before(context, frontend, next, &plan.changes, &plan.deployed_versions).await?;
+    let (engine, desired, lock) = start(operation, preview, &plan.deployed_versions, next).await?;
     let outcome = unless_forced(&engine.cancel, engine.converge(desired.clone())).await??;
     operation.check_lease()?;
-    settle(context, &desired, &engine.sites, &outcome)?;
+    record_outcome(context, &desired, &engine.sites, &outcome)?;
     let failure = classify(&outcome, &desired);
     let run = RunResult::finish(&engine, outcome, failure);
     let (events, _) = read_journal(&context.project.journal_path()).unwrap_or_default();
@@ -173,7 +174,7 @@ pub(super) async fn converge(operation: &Operation<'_>, request: Request<'_>) ->
 async fn start(
     operation: &Operation<'_>,
     preview: Preview,
-    holdings: &Holdings,
+    deployed: &DeployedVersions,
     next: Option<Lock>,
 ) -> Result<(Engine, Desired, Lock), Error> {
     let context = operation.context;
@@ -191,68 +192,89 @@ async fn start(
     let events = operation.start_run(&lock.pins.cluster_id, &preview.clock)?;
     pin_images(&preview.sites, &mut lock.pins).await?;
     pin_artifacts(context, &mut lock, &events).await?;
-    let makeups = context.makeups(&lock);
+    let configs = context.component_configs(&lock);
     // Some versions are known only now.
-    let changes = context.changes(Some(&lock), &makeups, holdings);
+    let changes = context.changes(Some(&lock), &configs, deployed);
     refuse_forbidden(&changes)?;
-    refuse_untold(&context.changes(Some(&lock), &preview.makeups, holdings), &changes)?;
-    begin_rollout(&mut lock.state, makeups, holdings);
-    preview.remade.take_in(&mut lock.state, &preview.desired, &preview.observed);
+    refuse_unapproved_irreversible(
+        &context.changes(Some(&lock), &preview.component_configs, deployed),
+        &changes,
+    )?;
+    begin_rollout(&mut lock.state, configs, deployed);
+    preview.machine_drift.record(&mut lock.state, &preview.desired, &preview.observed);
     begin_decommissions(&mut lock.state, &preview.desired, &preview.observed);
     pin_identities(&preview.sites, &mut lock).await?;
     project.write_lock(&lock)?;
     let sites = context.sites(&lock).await?.removing_only(&removals);
     let desired = Desired { retry: preview.desired.retry, ..context.desired(&lock, &sites)? };
     let desired = desired.with_keys(trust.keys()?);
-    let fleet = run_fleet(context, &lock, &sites, &trust, HandOn::All)?;
+    let fleet = run_fleet(context, &lock, &sites, &trust, ManifestSyncScope::All)?;
     Ok((operation.engine(sites, fleet, Some(trust), events), desired, lock))
 }
 
-/// Says in time which steps have no way back.
+/// Warns about irreversible changes before the user approves the plan.
 fn warn_irreversible(frontend: &dyn Frontend, changes: &[Change]) {
-    for change in changes.iter().filter(|change| change.undo == Undo::Irreversible) {
-        for difference in change.differences.iter().filter(|one| one.undo == Undo::Irreversible) {
-            let told = difference_sentence(difference);
-            frontend.note(&format!("warning: there is no way back: `{}`, {told}\n", change.component));
+    for change in changes.iter().filter(|change| change.reversibility == Reversibility::Irreversible) {
+        for difference in
+            change.differences.iter().filter(|one| one.reversibility == Reversibility::Irreversible)
+        {
+            let description = difference_sentence(difference);
+            frontend
+                .note(&format!("warning: irreversible change to `{}`: {description}\n", change.component));
         }
     }
 }
 
-/// Takes a backup, and tries it, before something is changed for good that data stands on which the stack can back up. The lock file
-/// to go on with, `next` or the one that there is, tells of it from then on.
+/// Creates and verifies a backup before an irreversible change to a component that backed-up data depends on.
+/// Returns the lock file to continue with, which records the backup.
 async fn back_up_before(
     context: &Context,
     frontend: &dyn Frontend,
     next: Option<Lock>,
     changes: &[Change],
-    holdings: &Holdings,
+    deployed: &DeployedVersions,
 ) -> Result<Option<Lock>, Error> {
-    let Some(pinned) = context.lock()?.filter(|_| nodes_hold_data(context)) else { return Ok(next) };
+    let Some(pinned) = context.lock()?.filter(|_| has_real_nodes(context)) else { return Ok(next) };
     let mut next = next.unwrap_or_else(|| pinned.clone());
-    let for_good = to_back_up(&context.stack, changes, holdings, &next.state);
-    if !for_good.is_empty() {
-        let (source, shelf) =
-            (BackupSource::open(context, frontend, pinned).await?, Shelf::of(&context.project, None));
-        for backup in source.take(&shelf, true).await? {
-            frontend.note(&format!("backed up before it: {} in `{}`\n", backup.name, shelf.name()));
+    let irreversible = to_back_up(&context.stack, changes, deployed, &next.state);
+    if !irreversible.is_empty() {
+        let (source, store) = (
+            BackupSource::open(context, frontend, pinned).await?,
+            BackupStore::for_project(&context.project, None),
+        );
+        for backup in source.back_up_all(&store, true).await? {
+            frontend.note(&format!(
+                "created backup {} in `{}` before the change\n",
+                backup.name,
+                store.name()
+            ));
         }
-        next.state.apply(StateChange::RecordBackup(for_good));
+        next.state.apply(StateChange::RecordBackup(irreversible));
     }
     Ok(Some(next))
 }
 
-/// Writes down what a run has come to: what is wanted of nodes that are gone is over, and where every node has what was applied,
-/// what was before means nothing for the next change.
-fn settle(context: &Context, desired: &Desired, sites: &Sites, outcome: &Outcome) -> Result<(), Error> {
-    // The lock file as it is now: the run may have pinned founders.
+/// Updates the lock file after a run: drops the state of deleted nodes, and ends the rollout if the cluster
+/// converged.
+fn record_outcome(
+    context: &Context,
+    desired: &Desired,
+    sites: &Sites,
+    outcome: &Outcome,
+) -> Result<(), Error> {
+    // Reread the lock file, because the run may have pinned bootstrap nodes.
     let Some(mut lock) = context.lock()? else { return Ok(()) };
-    let makeups = context.makeups(&assumed_lock(context, Some(lock.clone())));
+    let configs = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
     let before = lock.clone();
     forget_deleted_nodes(&mut lock.state, desired, &outcome.observed);
     if outcome.progress == Some(Progress::Converged) {
-        let made = machines(&context.blueprint, &sites.abilities());
-        lock.state.apply(StateChange::EndRollout { components: makeups, machines: made });
-        lock.pins.forget_left(&context.blueprint, &outcome.observed, &sites.late(&outcome.observed));
+        let made = machine_configs(&context.blueprint, &sites.capabilities());
+        lock.state.apply(StateChange::EndRollout { components: configs, machines: made });
+        lock.pins.forget_unused(
+            &context.blueprint,
+            &outcome.observed,
+            &sites.possibly_stale(&outcome.observed),
+        );
     }
     if lock != before {
         context.project.write_lock(&lock)?;

@@ -1,19 +1,19 @@
-//! Cordon, drain and uncordon: records the wanted availability of one node, then reconciles only that node.
+//! Cordon, drain and uncordon: records the desired availability of one node, then reconciles only that node.
 
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::{NodeName, Role, Timestamp};
-use castrum_planner::change::Holdings;
+use castrum_planner::change::DeployedVersions;
 use castrum_planner::deployed;
 use castrum_planner::lock::{Lock, StateChange};
 
-use super::context::{Context, assumed_lock};
+use super::context::{Context, lock_with_placeholders};
 use super::environment::run_fleet;
 use super::error::{Error, ErrorClass};
 use super::frontend::{Confirmation, Frontend, Report};
 use super::operation::{Operation, RunResult, classify, unless_forced};
 use super::preview::{Preview, preview};
 use super::safeguards::refuse_without_keyring;
-use crate::fleet::HandOn;
+use crate::fleet::ManifestSyncScope;
 use crate::reconcile::Outcome;
 
 /// The availability to give a node.
@@ -31,56 +31,56 @@ pub struct AvailabilityOptions {
 }
 
 impl AvailabilityOptions {
-    /// What is pinned for it from now on.
+    /// Records this availability in the lock file.
     fn pin(&self, lock: &mut Lock, now: Timestamp) {
         if self.want.is_active() {
             lock.state.apply(StateChange::Uncordon(self.node.clone()));
             return;
         }
         let pinned = PinnedAvailability {
-            want: self.want,
+            desired: self.want,
             since: now,
             reason: self.reason.clone(),
-            patience_seconds: self.timeout,
+            timeout_seconds: self.timeout,
             force: self.force,
         };
         lock.state.apply(StateChange::Cordon { node: self.node.clone(), cordon: pinned });
     }
 
-    /// Whether the node says that it is so.
+    /// Whether the node reports that it has reached this availability.
     pub fn is_reached(&self, outcome: &Outcome) -> bool {
-        let heard = outcome.observed.nodes.get(&self.node).and_then(|seen| seen.heard.as_ref());
-        heard.is_some_and(|heard| match &heard.status.availability {
+        let heartbeat = outcome.observed.nodes.get(&self.node).and_then(|current| current.heartbeat.as_ref());
+        heartbeat.is_some_and(|heartbeat| match &heartbeat.status.availability {
             None => self.want.is_active(),
-            Some(said) => said.want == self.want && said.reached,
+            Some(reported) => reported.desired == self.want && reported.reached,
         })
     }
 
-    /// Refuses what cannot be meant.
-    fn check(&self, seen: &Preview) -> Result<(), Error> {
-        let (desired, node) = (&seen.desired, &self.node);
+    /// Rejects unknown nodes, masters, stacks without workloads, and nodes without a machine.
+    fn check(&self, current: &Preview) -> Result<(), Error> {
+        let (desired, node) = (&current.desired, &self.node);
         let Some(declared) = desired.nodes.get(node) else {
             return Err(Error::unknown_node(node, desired.nodes.keys()));
         };
         if declared.role == Role::Master {
             return Err(Error::new(
                 ErrorClass::Refused,
-                format!("{node} is a master, which takes no workload anyway"),
+                format!("{node} is a master, and masters run no workloads"),
             )
             .hint("only agents and public agents can be cordoned and drained"));
         }
-        if desired.availability_of(declared.role).next().is_none() {
+        if desired.drainable_components(declared.role).next().is_none() {
             return Err(Error::new(
                 ErrorClass::Refused,
-                "no component of the stack has workload that could be moved",
+                "no component of the stack has workloads that can be moved",
             )
-            .hint("a stack says so by `availability`"));
+            .hint("a component supports cordon and drain by declaring `availability` in the stack"));
         }
-        if seen.observed.resources.contains_key(&declared.machine) {
+        if current.observed.resources.contains_key(&declared.machine) {
             return Ok(());
         }
-        Err(Error::new(ErrorClass::Infrastructure, format!("the machine of {node} is not seen"))
-            .hint("`castrum status` shows what is"))
+        Err(Error::new(ErrorClass::Infrastructure, format!("the machine of {node} was not found"))
+            .hint("run `castrum status` to see the cluster's machines"))
     }
 }
 
@@ -88,55 +88,58 @@ impl AvailabilityOptions {
 pub async fn set_availability(
     context: &Context,
     frontend: &dyn Frontend,
-    wanted: &AvailabilityOptions,
+    options: &AvailabilityOptions,
 ) -> Result<RunResult, Error> {
-    let verb = match wanted.want {
+    let verb = match options.want {
         Availability::Active => "node uncordon",
         Availability::Cordoned => "node cordon",
         Availability::Drained => "node drain",
     };
     let operation = Operation::begin(context, frontend, verb)?;
     let mut lock = context.existing_lock()?;
-    let mut seen = preview(context, frontend, Some(lock.clone())).await?;
-    wanted.check(&seen)?;
-    refuse_without_keyring(context, &seen.observed)?;
-    wanted.pin(&mut lock, seen.clock.now());
-    let pinned = context.desired(&as_pinned(context, &lock), &seen.sites)?;
-    let keys = (*seen.desired.keys).clone();
-    seen.desired = pinned.with_keys(keys).only(wanted.node.clone());
-    let plan = seen.report(seen.forecast()?);
-    refuse_changes(&deployed::compare(&seen.desired, &seen.observed, &plan.forecast), &wanted.node)?;
+    let mut current = preview(context, frontend, Some(lock.clone())).await?;
+    options.check(&current)?;
+    refuse_without_keyring(context, &current.observed)?;
+    options.pin(&mut lock, current.clock.now());
+    let pinned = context.desired(&as_pinned(context, &lock), &current.sites)?;
+    let keys = (*current.desired.keys).clone();
+    current.desired = pinned.with_keys(keys).only(options.node.clone());
+    let plan = current.report(current.forecast()?);
+    refuse_changes(&deployed::compare(&current.desired, &current.observed, &plan.forecast), &options.node)?;
     if plan.has_steps() {
         frontend.report(Report::Plan { plan: &plan, for_approval: false });
-        if wanted.want == Availability::Drained {
-            frontend.confirm(Confirmation::Drain(&wanted.node))?;
+        if options.want == Availability::Drained {
+            frontend.confirm(Confirmation::Drain(&options.node))?;
         }
     }
     context.project.write_lock(&lock)?;
     let trust = context.trust(&lock.pins.cluster_id)?;
-    let fleet = run_fleet(context, &lock, &seen.sites, &trust, HandOn::Of(wanted.node.clone()))?;
-    let events = operation.start_run(&lock.pins.cluster_id, &seen.clock)?;
-    let engine = operation.engine(seen.sites, fleet, Some(trust), events);
-    let outcome = unless_forced(&engine.cancel, engine.converge(seen.desired.clone())).await??;
+    let fleet =
+        run_fleet(context, &lock, &current.sites, &trust, ManifestSyncScope::Node(options.node.clone()))?;
+    let events = operation.start_run(&lock.pins.cluster_id, &current.clock)?;
+    let engine = operation.engine(current.sites, fleet, Some(trust), events);
+    let outcome = unless_forced(&engine.cancel, engine.converge(current.desired.clone())).await??;
     operation.check_lease()?;
     // The run also converges when nothing can be done, for example because the node is powered off.
-    let is_pending = !wanted.is_reached(&outcome) && !wanted.force;
-    let failure = classify(&outcome, &seen.desired).or(is_pending.then_some(ErrorClass::Partial));
+    let is_pending = !options.is_reached(&outcome) && !options.force;
+    let failure = classify(&outcome, &current.desired).or(is_pending.then_some(ErrorClass::Partial));
     Ok(RunResult::finish(&engine, outcome, failure))
 }
 
-/// What is pinned, as it is: where the stack declares another source by now, the node goes on with what it has.
+/// Returns the lock file with its pinned bundles intact, so that the node keeps its versions even if the
+/// stack's sources have changed.
 fn as_pinned(context: &Context, lock: &Lock) -> Lock {
-    let mut assumed = assumed_lock(context, Some(lock.clone()));
+    let mut assumed = lock_with_placeholders(context, Some(lock.clone()));
     let pinned = lock.pins.components.iter().filter(|(_, component)| component.bundle.is_some());
     assumed.pins.components.extend(pinned.map(|(name, component)| (name.clone(), component.clone())));
     assumed
 }
 
-/// The node's next manifest would bring a change of the platform along, which is not what somebody meant by this. What is otherwise
-/// on other nodes does not matter.
-fn refuse_changes(holdings: &Holdings, node: &NodeName) -> Result<(), Error> {
-    let Some(component) = holdings.differing_on(node).next() else { return Ok(()) };
-    let text = format!("`{component}` is to be otherwise on {node}, and would be changed there as well");
-    Err(Error::new(ErrorClass::Refused, text).hint("apply the change first, or take it back"))
+/// Refuses if the node's next manifest would also apply a pending component change. Pending changes on other
+/// nodes do not matter.
+fn refuse_changes(deployed_versions: &DeployedVersions, node: &NodeName) -> Result<(), Error> {
+    let Some(component) = deployed_versions.differing_on(node).next() else { return Ok(()) };
+    let text =
+        format!("`{component}` has an unapplied change on {node}, which this command would also roll out");
+    Err(Error::new(ErrorClass::Refused, text).hint("run `castrum apply` first, or revert the change"))
 }

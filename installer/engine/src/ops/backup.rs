@@ -3,17 +3,17 @@
 use std::path::Path;
 
 use castrum_model::names::ComponentName;
-use castrum_planner::backup::{Backup, backed_up, surplus};
+use castrum_planner::backup::{Backup, components_with_backups, surplus};
 use castrum_planner::lock::Lock;
 use castrum_provider::Clock as _;
 
 use super::context::Context;
-use super::environment::{nodes_hold_data, real_fleet};
+use super::environment::{has_real_nodes, real_fleet};
 use super::error::{Error, ErrorClass};
 use super::frontend::Frontend;
 use super::operation::Operation;
 use super::preview::{Preview, preview};
-use crate::backup::{Listed, Shelf, Taking};
+use crate::backup::{BackupContext, BackupEntry, BackupStore};
 use crate::clock::SystemClock;
 use crate::fleet::RealFleet;
 use crate::keyring::KeyringFile;
@@ -34,13 +34,13 @@ pub struct BackupList {
     /// The location of the store.
     pub store: String,
     /// The backups.
-    pub backups: Vec<Listed>,
+    pub backups: Vec<BackupEntry>,
 }
 
 impl BackupList {
-    fn of(shelf: &Shelf, backups: Vec<Backup>) -> Self {
-        let listed = |backup: Backup| Listed { name: backup.name.clone(), about: Ok(backup) };
-        Self { store: shelf.name(), backups: backups.into_iter().map(listed).collect() }
+    fn new(store: &BackupStore, backups: Vec<Backup>) -> Self {
+        let listed = |backup: Backup| BackupEntry { name: backup.name.clone(), metadata: Ok(backup) };
+        Self { store: store.name(), backups: backups.into_iter().map(listed).collect() }
     }
 }
 
@@ -52,19 +52,20 @@ pub async fn take_backups(
 ) -> Result<BackupList, Error> {
     let lock = require_data(context)?;
     let _operation = Operation::begin(context, frontend, "backup")?;
-    let shelf = Shelf::of(&context.project, options.directory);
-    let taken = BackupSource::open(context, frontend, lock).await?.take(&shelf, options.verify).await?;
+    let store = BackupStore::for_project(&context.project, options.directory);
+    let created =
+        BackupSource::open(context, frontend, lock).await?.back_up_all(&store, options.verify).await?;
     if let Some(keep) = options.keep {
         // The current lock file names the backups that a pending restore still needs.
-        remove_surplus(frontend, &context.existing_lock()?, &shelf, keep)?;
+        remove_surplus(frontend, &context.existing_lock()?, &store, keep)?;
     }
-    Ok(BackupList::of(&shelf, taken))
+    Ok(BackupList::new(&store, created))
 }
 
 /// Lists the backups in `directory`, or those stored with the project's state.
 pub fn list_backups(context: &Context, directory: Option<&Path>) -> Result<BackupList, Error> {
-    let shelf = Shelf::of(&context.project, directory);
-    Ok(BackupList { backups: shelf.list()?, store: shelf.name() })
+    let store = BackupStore::for_project(&context.project, directory);
+    Ok(BackupList { backups: store.list()?, store: store.name() })
 }
 
 /// Restores the named backups next to the running cluster to test them. Without names, tests the newest of each component.
@@ -75,40 +76,40 @@ pub async fn verify_backups(
     names: &[String],
 ) -> Result<BackupList, Error> {
     let lock = require_data(context)?;
-    let shelf = Shelf::of(&context.project, directory);
-    let names = if names.is_empty() { newest(&lock, &shelf)? } else { names.to_vec() };
+    let store = BackupStore::for_project(&context.project, directory);
+    let names = if names.is_empty() { newest(&lock, &store)? } else { names.to_vec() };
     let source = BackupSource::open(context, frontend, lock).await?;
-    let say = |text: String| frontend.note(&format!("{text}\n"));
+    let progress = |text: String| frontend.note(&format!("{text}\n"));
     let mut verified = Vec::new();
     for name in names {
-        verified.push(source.taking(&shelf, &say).verify(&name).await?);
+        verified.push(source.backup_context(&store, &progress).verify(&name).await?);
     }
-    Ok(BackupList::of(&shelf, verified))
+    Ok(BackupList::new(&store, verified))
 }
 
 /// The newest backup of each component.
-fn newest(lock: &Lock, shelf: &Shelf) -> Result<Vec<String>, Error> {
-    let all: Vec<Backup> = shelf.list()?.into_iter().filter_map(|listed| listed.about.ok()).collect();
+fn newest(lock: &Lock, store: &BackupStore) -> Result<Vec<String>, Error> {
+    let all: Vec<Backup> = store.list()?.into_iter().filter_map(|listed| listed.metadata.ok()).collect();
     let older: Vec<&str> =
         surplus(&all, &lock.pins.cluster_id, 1).iter().map(|backup| backup.name.as_str()).collect();
     let own = all.iter().filter(|backup| backup.cluster == lock.pins.cluster_id);
     let newest: Vec<String> =
         own.map(|backup| backup.name.clone()).filter(|name| !older.contains(&name.as_str())).collect();
     if newest.is_empty() {
-        let text = format!("there is no backup of this cluster in `{}`", shelf.name());
-        return Err(Error::new(ErrorClass::Other, text).hint("take one with `castrum backup`"));
+        let text = format!("there is no backup of this cluster in `{}`", store.name());
+        return Err(Error::new(ErrorClass::Other, text).hint("create one with `castrum backup`"));
     }
     Ok(newest)
 }
 
-fn remove_surplus(frontend: &dyn Frontend, lock: &Lock, shelf: &Shelf, keep: u32) -> Result<(), Error> {
-    let all: Vec<Backup> = shelf.list()?.into_iter().filter_map(|listed| listed.about.ok()).collect();
+fn remove_surplus(frontend: &dyn Frontend, lock: &Lock, store: &BackupStore, keep: u32) -> Result<(), Error> {
+    let all: Vec<Backup> = store.list()?.into_iter().filter_map(|listed| listed.metadata.ok()).collect();
     let needed =
         |backup: &&Backup| lock.state.restores().values().any(|restore| restore.backup == backup.name);
     for backup in
         surplus(&all, &lock.pins.cluster_id, keep as usize).into_iter().filter(|backup| !needed(backup))
     {
-        shelf.remove(&backup.name)?;
+        store.remove(&backup.name)?;
         frontend.note(&format!("removed: {}\n", backup.name));
     }
     Ok(())
@@ -117,9 +118,9 @@ fn remove_surplus(frontend: &dyn Frontend, lock: &Lock, shelf: &Shelf, keep: u32
 /// Returns the lock file of a cluster that exists and whose nodes hold data.
 pub(super) fn require_data(context: &Context) -> Result<Lock, Error> {
     let lock = context.existing_lock()?;
-    if !nodes_hold_data(context) {
-        return Err(Error::new(ErrorClass::Other, "the nodes of a simulated place hold no data")
-            .hint("backups are of clusters on real places"));
+    if !has_real_nodes(context) {
+        return Err(Error::new(ErrorClass::Other, "simulated nodes have no data to back up")
+            .hint("backup and restore require a cluster with real machines"));
     }
     Ok(lock)
 }
@@ -146,27 +147,30 @@ impl<'a> BackupSource<'a> {
     }
 
     /// Backs up every component that supports it.
-    pub(super) async fn take(&self, shelf: &Shelf, verify: bool) -> Result<Vec<Backup>, Error> {
-        let components: Vec<&ComponentName> = backed_up(&self.preview.desired).collect();
+    pub(super) async fn back_up_all(&self, store: &BackupStore, verify: bool) -> Result<Vec<Backup>, Error> {
+        let components: Vec<&ComponentName> = components_with_backups(&self.preview.desired).collect();
         if components.is_empty() {
-            return Err(Error::new(
-                ErrorClass::Other,
-                "no component of the stack says how its data is backed up",
-            )
-            .hint("give a component of the stack a `backup`"));
+            return Err(Error::new(ErrorClass::Other, "no component of the stack supports backups")
+                .hint("add a `backup` section to a component of the stack"));
         }
         let frontend = self.frontend;
-        let say = |text: String| frontend.note(&format!("{text}\n"));
-        let mut taken = Vec::new();
+        let progress = |text: String| frontend.note(&format!("{text}\n"));
+        let mut created = Vec::new();
         for component in components {
-            taken.push(self.taking(shelf, &say).take(component, SystemClock.now(), verify).await?);
+            created.push(
+                self.backup_context(store, &progress).create(component, SystemClock.now(), verify).await?,
+            );
         }
-        Ok(taken)
+        Ok(created)
     }
 
-    fn taking<'s>(&'s self, to: &'s Shelf, say: &'s (dyn Fn(String) + Sync)) -> Taking<'s> {
+    fn backup_context<'s>(
+        &'s self,
+        to: &'s BackupStore,
+        progress: &'s (dyn Fn(String) + Sync),
+    ) -> BackupContext<'s> {
         let Preview { desired, observed, .. } = &self.preview;
         let (lock, fleet, keyring) = (&self.lock, &self.fleet, &self.keyring);
-        Taking { desired, observed, lock, fleet, keyring, shelf: to, say }
+        BackupContext { desired, observed, lock, fleet, keyring, store: to, progress }
     }
 }

@@ -29,27 +29,27 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     operation.check_lease()?;
     let failure = classify_progress(&outcome);
     if failure.is_none() {
-        forget(context, frontend, lock)?;
+        clear_node_state(context, frontend, lock)?;
     }
     Ok(Some(RunResult::finish(&engine, outcome, failure)))
 }
 
-/// The nodes are gone: their tokens, keys and founders mean nothing any more. Package pins stay.
-fn forget(context: &Context, frontend: &dyn Frontend, mut lock: Lock) -> Result<(), Error> {
+/// Clears the tokens, node keys and bootstrap state of the deleted nodes. Package pins remain.
+fn clear_node_state(context: &Context, frontend: &dyn Frontend, mut lock: Lock) -> Result<(), Error> {
     lock.reset();
     context.project.write_lock(&lock)?;
     if context.has_keyring()? {
         let file = context.keyring(&lock.pins.cluster_id)?;
         if let Err(error) = file.open() {
             let path = file.path().display();
-            // There is nothing left that it opens.
+            // All nodes are deleted, so an unreadable keyring is only a warning.
             frontend.note(&format!(
-                "warning: {error}\nhint: nobody needs that keyring any more: remove `{path}` before the next `castrum apply`\n"
+                "warning: {error}\nhint: this keyring is no longer needed; remove `{path}` before the next `castrum apply`\n"
             ));
             return Ok(());
         }
         let all = |keyring: &mut Keyring| {
-            let nodes: Vec<_> = keyring.enrolments().map(|(node, _)| node.clone()).collect();
+            let nodes: Vec<_> = keyring.enrollments().map(|(node, _)| node.clone()).collect();
             for node in nodes {
                 keyring.forget(&node);
             }

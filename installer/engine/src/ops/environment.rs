@@ -13,15 +13,15 @@ use castrum_provider::{Clock, Fleet};
 use castrum_provider_ssh::SshOptions;
 use tokio::runtime::{Builder, Runtime};
 
-use super::context::{Context, assumed_lock};
+use super::context::{Context, lock_with_placeholders};
 use super::error::{Error, ErrorClass};
 use super::providers::{SIM, is_built_in, ssh_options};
 use crate::backup::Snapshots;
 use crate::clock::SystemClock;
 use crate::events::Events;
-use crate::fleet::{FleetOptions, HandOn, RealFleet};
+use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
 use crate::keyring::trust::Trust;
-use crate::pin::{agent_here, pin, pin_agent, resolve_anew};
+use crate::pin::{local_agent, pin, pin_agent, resolve_newest};
 use crate::reconcile::{Noop, Sites};
 
 fn is_simulated(context: &Context) -> bool {
@@ -45,7 +45,7 @@ fn runtime(simulated: bool) -> Result<Runtime, Error> {
     } else {
         Builder::new_multi_thread().worker_threads(2).enable_all().build()
     };
-    runtime.map_err(|error| Error::of(ErrorClass::Other, &error))
+    runtime.map_err(|error| Error::from_error(ErrorClass::Other, &error))
 }
 
 /// Whether `provider` is an executable in a simulated cluster. Another process cannot follow virtual time.
@@ -58,20 +58,20 @@ pub(super) fn mixes_environments(context: &Context, provider: &str) -> bool {
     is_simulated(context) != (provider == SIM)
 }
 
-/// Whether nodes store data that can be backed up.
-pub(super) fn nodes_hold_data(context: &Context) -> bool {
+/// Whether the nodes are real, and so have data to back up and accept SSH logins.
+pub(super) fn has_real_nodes(context: &Context) -> bool {
     !is_simulated(context)
 }
 
 /// The simulator's clock, or the system clock.
 pub(super) fn clock(sites: &Sites) -> Arc<dyn Clock> {
-    let own = sites.0.values().find_map(|provider| provider.within());
+    let own = sites.0.values().find_map(|provider| provider.simulation());
     own.map_or_else(|| Arc::new(SystemClock) as Arc<dyn Clock>, |within| within.clock)
 }
 
 /// The simulator's nodes, if a site is simulated.
 pub(super) fn simulated_fleet(sites: &Sites) -> Option<Arc<dyn Fleet>> {
-    sites.0.values().find_map(|provider| provider.within()).map(|within| within.fleet)
+    sites.0.values().find_map(|provider| provider.simulation()).map(|within| within.fleet)
 }
 
 /// The fleet for observing. Real nodes cannot be contacted without a keyring.
@@ -93,15 +93,15 @@ pub(super) fn run_fleet(
     lock: &Lock,
     sites: &Sites,
     trust: &Arc<Trust>,
-    hand_on: HandOn,
+    sync_scope: ManifestSyncScope,
 ) -> Result<Arc<dyn Fleet>, Error> {
     if let Some(fleet) = simulated_fleet(sites) {
         return Ok(fleet);
     }
-    let snapshots = Snapshots::of(lock, &context.project);
+    let snapshots = Snapshots::from_lock(lock, &context.project);
     Ok(Arc::new(RealFleet::new(FleetOptions {
         snapshots,
-        hand_on,
+        manifest_sync_scope: sync_scope,
         ..fleet_options(&lock.pins.cluster_id, trust)?
     })))
 }
@@ -112,7 +112,7 @@ pub(super) fn real_fleet(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<Real
 }
 
 fn fleet_options(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<FleetOptions, Error> {
-    let tls = trust.tls().map_err(|error| Error::of(ErrorClass::Other, &error))?;
+    let tls = trust.tls().map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
     Ok(FleetOptions {
         cluster: cluster.clone(),
         trust: Arc::clone(trust),
@@ -120,7 +120,7 @@ fn fleet_options(cluster: &ClusterId, trust: &Arc<Trust>) -> Result<FleetOptions
         snapshots: Snapshots::default(),
         ssh: ssh_options()?,
         tls,
-        hand_on: HandOn::Nothing,
+        manifest_sync_scope: ManifestSyncScope::Nothing,
     })
 }
 
@@ -129,19 +129,19 @@ pub(super) fn user_login(context: &Context) -> Result<Option<SshOptions>, Error>
     (!is_simulated(context)).then(ssh_options).transpose()
 }
 
-/// The lock file with the agent that `apply` would pin, which is the one installed next to this program.
+/// The lock file with the agent that `apply` would pin, which is the one installed next to this executable.
 pub(super) fn lock_with_local_agent(context: &Context) -> Result<Option<Lock>, Error> {
     let mut lock = context.lock()?;
     if !is_simulated(context)
         && let Some(agent) = lock.as_mut().and_then(|lock| lock.pins.agent.as_mut())
-        && let Some(here) = agent_here()
+        && let Some(here) = local_agent()
     {
         *agent = here;
     }
     Ok(lock)
 }
 
-/// Pins and caches the agent that is installed next to this program.
+/// Pins and caches the agent that is installed next to this executable.
 pub(super) fn pin_local_agent(context: &Context, lock: &mut Lock) -> Result<(), Error> {
     if !is_simulated(context) {
         pin_agent(&mut lock.pins, &cache()?)?;
@@ -153,11 +153,11 @@ pub(super) fn pin_local_agent(context: &Context, lock: &mut Lock) -> Result<(), 
 pub(super) async fn pin_artifacts(context: &Context, lock: &mut Lock, events: &Events) -> Result<(), Error> {
     if is_simulated(context) {
         let images = lock.pins.images.clone();
-        *lock = assumed_lock(context, Some(lock.clone()));
+        *lock = lock_with_placeholders(context, Some(lock.clone()));
         lock.pins.images = images;
         return Ok(());
     }
-    Ok(pin(&context.stack, &context.orders()?, &mut lock.pins, &cache()?, events).await?)
+    Ok(pin(&context.stack, &context.bundle_sources()?, &mut lock.pins, &cache()?, events).await?)
 }
 
 /// Pins the newest packages of the `chosen` components, or of all if it is empty. A simulation has no packages.
@@ -168,11 +168,11 @@ pub(super) async fn pin_newest_packages(
     events: &Events,
 ) -> Result<(), Error> {
     if !is_simulated(context) {
-        resolve_anew(context.orders()?, &mut lock.pins, chosen, &cache()?, events).await?;
+        resolve_newest(context.bundle_sources()?, &mut lock.pins, chosen, &cache()?, events).await?;
     }
     Ok(())
 }
 
 fn cache() -> Result<Cache, Error> {
-    Cache::open(Cache::default_root()).map_err(|error| Error::of(ErrorClass::Other, &error))
+    Cache::open(Cache::default_root()).map_err(|error| Error::from_error(ErrorClass::Other, &error))
 }

@@ -80,7 +80,7 @@ impl Error {
     }
 
     /// Converts `error` and its chain of sources.
-    pub fn of(class: ErrorClass, error: &dyn std::error::Error) -> Self {
+    pub fn from_error(class: ErrorClass, error: &dyn std::error::Error) -> Self {
         let causes = std::iter::successors(error.source(), |cause| cause.source());
         Self { causes: causes.map(ToString::to_string).collect(), ..Self::new(class, error.to_string()) }
     }
@@ -113,20 +113,21 @@ impl Error {
 
 impl From<KeyringError> for Error {
     fn from(error: KeyringError) -> Self {
-        Self::of(ErrorClass::Other, &error).hint(error.remedy())
+        Self::from_error(ErrorClass::Other, &error).hint(error.hint())
     }
 }
 
 impl From<EngineError> for Error {
     fn from(error: EngineError) -> Self {
-        Self::of(ErrorClass::Other, &error)
+        Self::from_error(ErrorClass::Other, &error)
     }
 }
 
 impl From<StateError> for Error {
     fn from(error: StateError) -> Self {
-        let class = if matches!(error, StateError::Gone(_)) { ErrorClass::Locked } else { ErrorClass::Other };
-        Self::of(class, &error).hint(error.remedy())
+        let class =
+            if matches!(error, StateError::LeaseLost(_)) { ErrorClass::Locked } else { ErrorClass::Other };
+        Self::from_error(class, &error).hint(error.hint())
     }
 }
 
@@ -134,23 +135,24 @@ impl From<ProjectError> for Error {
     fn from(error: ProjectError) -> Self {
         match error {
             ProjectError::State(error) => error.into(),
-            ProjectError::Strayed { ref path, ref place } => {
+            ProjectError::Diverged { ref path, backend: ref place } => {
                 let hint = format!(
-                    "`{place}` counts for everybody: move `{}` away to take it from there, or give this cluster a prefix \
-                     of its own in `state.url`",
+                    "the shared state in `{place}` is authoritative: move `{}` elsewhere to use the shared \
+                     state, or give this cluster its own prefix in `state.url`",
                     path.display()
                 );
-                Self::of(ErrorClass::Stale, &error).hint(hint)
+                Self::from_error(ErrorClass::Stale, &error).hint(hint)
             }
-            ProjectError::OtherCluster { ref locked, .. } => Self::of(ErrorClass::Refused, &error)
+            ProjectError::OtherCluster { ref locked, .. } => Self::from_error(ErrorClass::Refused, &error)
                 .hint(format!("to manage `{locked}`, set `name: {locked}`; a cluster cannot be renamed"))
                 .hint("to create another cluster, copy only the blueprint to a new directory; if it has a `state.url`, change that too"),
-            ProjectError::Lock { ref source, .. } => Self::of(ErrorClass::Other, &error).hint(source.hint()),
+            ProjectError::Lock { ref source, .. } => Self::from_error(ErrorClass::Other, &error).hint(source.hint()),
             ProjectError::Write { ref source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
-                Self::of(ErrorClass::Other, &error)
-                    .hint("make room on that disk; the next `castrum apply` goes on, and does nothing twice")
+                Self::from_error(ErrorClass::Other, &error)
+                    .hint("free up disk space, then run `castrum apply` again; it resumes without repeating \
+                         completed steps")
             }
-            _ => Self::of(ErrorClass::Other, &error),
+            _ => Self::from_error(ErrorClass::Other, &error),
         }
     }
 }
@@ -162,7 +164,7 @@ impl From<Failure> for Error {
                 ErrorClass::Preflight
             }
             FailureClass::Invalid => ErrorClass::Other,
-            FailureClass::NotOurs => ErrorClass::Refused,
+            FailureClass::NotOwned => ErrorClass::Refused,
             FailureClass::Throttled | FailureClass::Transient | FailureClass::NotReady => {
                 ErrorClass::Infrastructure
             }
@@ -174,16 +176,17 @@ impl From<Failure> for Error {
 impl From<PinError> for Error {
     fn from(error: PinError) -> Self {
         let hint = match &error {
-            PinError::Artifact(artifact) => artifact.remedy(),
+            PinError::Artifact(artifact) => artifact.hint(),
             PinError::Image { source, .. } => source.hint.clone(),
             PinError::NoAgent => {
                 Some("build it with `make build`, or set `CASTRUM_AGENT` to its path".to_owned())
             }
-            PinError::OtherBundle { component, .. } => Some(format!(
-                "it was made by another version of Castrum; to make it anew, remove `{component}` from the lock file"
+            PinError::BundleMismatch { component, .. } => Some(format!(
+                "the pinned bundle was built by another version of Castrum; to rebuild it, remove \
+                 `{component}` from the lock file"
             )),
         };
-        Self::of(ErrorClass::Preflight, &error).with_hints(hint)
+        Self::from_error(ErrorClass::Preflight, &error).with_hints(hint)
     }
 }
 
@@ -194,6 +197,6 @@ impl From<BackupError> for Error {
             BackupError::NoMaster { .. } => ErrorClass::Platform,
             _ => ErrorClass::Other,
         };
-        Self::of(class, &error).with_hints(error.remedy())
+        Self::from_error(class, &error).with_hints(error.hint())
     }
 }

@@ -9,7 +9,8 @@ use super::error::{Error, ErrorClass};
 
 /// Reads a blueprint from a file, or from standard input for `-`.
 pub fn read_blueprint(path: &Path) -> Result<Vec<u8>, Error> {
-    crate::state::read_blueprint(path).map_err(|error| Error::of(ErrorClass::InvalidBlueprint, &error))
+    crate::state::read_blueprint(path)
+        .map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))
 }
 
 /// Replaces a blueprint atomically. Follows a symbolic link and keeps the file's permissions.

@@ -13,9 +13,9 @@ pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<
     if !former.contains(name) {
         let known: Vec<&str> = former.iter().map(String::as_str).collect();
         let hint = if known.is_empty() {
-            "nothing is looked for that the blueprint does not declare".to_owned()
+            "no removed sites or hosts are being tracked".to_owned()
         } else {
-            format!("there are {}", known.join(", "))
+            format!("the names that can be forgotten are {}", known.join(", "))
         };
         let text = format!(
             "cannot forget `{name}`: it is not a site or an existing host that was removed from the blueprint"

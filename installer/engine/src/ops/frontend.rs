@@ -67,7 +67,7 @@ pub enum Report<'a> {
         now: Timestamp,
     },
     /// The result of one conformance check of a provider.
-    ProviderCheck(&'a castrum_provider::conformance::Outcome),
+    ProviderCheck(&'a castrum_provider::conformance::CheckReport),
 }
 
 /// A change that needs the user's approval.

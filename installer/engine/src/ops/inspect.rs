@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
-use castrum_planner::history::{Waiting, failures_told};
+use castrum_planner::history::{WaitTracker, failures_from_journal};
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::planner::plan;
 use tokio::time::{Instant, sleep};
 
-use super::context::{Context, assumed_lock};
+use super::context::{Context, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
 use super::error::{Error, ErrorClass};
 use super::frontend::Frontend;
@@ -37,14 +37,14 @@ pub async fn inspect(
     lock: Option<Lock>,
 ) -> Result<Inspection, Error> {
     let mut preview = preview(context, frontend, lock.clone()).await?;
-    let lock = assumed_lock(context, lock);
+    let lock = lock_with_placeholders(context, lock);
     // An unreadable journal must not prevent the inspection.
     let events = context.project.last_events().unwrap_or_default();
-    let is_running = context.project.is_under_way(&events);
-    preview.observed.failures = failures_told(&events, is_running);
+    let is_running = context.project.is_run_in_progress(&events);
+    preview.observed.failures = failures_from_journal(&events, is_running);
     let plan = plan(&preview.desired, &preview.observed, preview.clock.now());
-    let mut plan = plan.map_err(|error| Error::of(ErrorClass::InvalidBlueprint, &error))?;
-    Waiting::told(&events).note(&mut plan);
+    let mut plan = plan.map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))?;
+    WaitTracker::from_journal(&events).track(&mut plan);
     Ok(Inspection { preview, plan, lock, is_running })
 }
 
@@ -61,7 +61,7 @@ impl Watcher {
     /// Starts the timeout and connects to the cluster, waiting for it if another command is still creating it.
     pub async fn open(context: &Context, frontend: &dyn Frontend, timeout: Duration) -> Result<Self, Error> {
         let started = Instant::now();
-        let lock = begun_lock(context, frontend, started, timeout).await?;
+        let lock = wait_for_lock_file(context, frontend, started, timeout).await?;
         let (sites, desired) = context.resolve(Some(lock.clone())).await?;
         let trust = context.trust(&lock.pins.cluster_id)?;
         let desired = desired.with_keys(trust.keys()?);
@@ -77,15 +77,15 @@ impl Watcher {
     }
 }
 
-/// The lock file of a cluster. One that is just being made beside this command is waited for: its lock file comes first, then
-/// its keyring.
-async fn begun_lock(
+/// Reads the lock file. Waits if another command is still creating the cluster, which writes the lock file
+/// first and the keyring second.
+async fn wait_for_lock_file(
     context: &Context,
     frontend: &dyn Frontend,
     started: Instant,
     timeout: Duration,
 ) -> Result<Lock, Error> {
-    let mut told = false;
+    let mut notified = false;
     loop {
         let lock = context.lock()?;
         let is_new = lock.as_ref().is_none_or(|lock| lock.state.bootstrap_nodes().is_empty());
@@ -96,12 +96,12 @@ async fn begun_lock(
             let missing = context.existing_lock();
             return missing.map_err(|err| Error { class: ErrorClass::TimedOut, ..err });
         }
-        if !std::mem::replace(&mut told, true) {
-            frontend.note("waits for the cluster to be made\n");
+        if !std::mem::replace(&mut notified, true) {
+            frontend.note("waiting for the cluster to be created\n");
         }
-        sleep(BEGIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether a cluster is being made is looked at this often.
-const BEGIN: Duration = Duration::from_millis(500);
+/// How often to check whether the cluster has been created.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);

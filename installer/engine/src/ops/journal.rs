@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use rustix::fs::inotify;
 
 use super::context::Context;
@@ -13,14 +13,17 @@ use super::error::{Error, ErrorClass};
 use super::frontend::Frontend;
 use crate::state::{Project, runs};
 
-/// The project of a blueprint. What happened is shown also where the blueprint is wrong by now, as the folder knows it.
+/// Opens the project of a blueprint. If the blueprint is invalid, falls back to the local journal in its
+/// directory.
 pub fn journal_project(file: &Path, frontend: &dyn Frontend) -> Result<Arc<Project>, Error> {
     match Context::load(file) {
         Ok(context) => Ok(context.project),
         Err(err) if err.class == ErrorClass::InvalidBlueprint => {
-            let project = Project::of(file);
+            let project = Project::for_blueprint(file);
             if project.read_blueprint().is_ok() {
-                frontend.note("note: the blueprint is wrong, so this is the journal of its own folder\n");
+                frontend.note(
+                    "note: the blueprint is invalid, so this is the local journal from its directory\n",
+                );
             }
             Ok(Arc::new(project))
         }
@@ -32,8 +35,8 @@ pub fn journal_project(file: &Path, frontend: &dyn Frontend) -> Result<Arc<Proje
 pub fn read_events(project: &Project, frontend: &dyn Frontend) -> Result<Vec<Event>, Error> {
     let (events, skipped) = project.events()?;
     if skipped > 0 {
-        let what = if skipped == 1 { "line" } else { "lines" };
-        frontend.note(&format!("note: {skipped} {what} of the journal cannot be read, and left out here\n"));
+        let noun = if skipped == 1 { "line" } else { "lines" };
+        frontend.note(&format!("note: skipped {skipped} unreadable {noun} of the journal\n"));
     }
     Ok(events)
 }
@@ -41,8 +44,8 @@ pub fn read_events(project: &Project, frontend: &dyn Frontend) -> Result<Vec<Eve
 /// Returns the events of the run `id`. The default is the last `apply` that had steps, or else the last run.
 pub fn find_run(events: Vec<Event>, id: Option<&str>) -> Option<Vec<Event>> {
     let is_apply = |run: &&Vec<Event>| {
-        matches!(&run[0].what, What::RunStarted { verb, .. } if verb == "apply")
-            && run.iter().any(|event| matches!(event.what, What::StepStarted { .. }))
+        matches!(&run[0].kind, EventKind::RunStarted { command: verb, .. } if verb == "apply")
+            && run.iter().any(|event| matches!(event.kind, EventKind::StepStarted { .. }))
     };
     let all = runs(events);
     match id {
@@ -51,23 +54,23 @@ pub fn find_run(events: Vec<Event>, id: Option<&str>) -> Option<Vec<Event>> {
     }
 }
 
-/// Waits for changes to a journal: with inotify for a local one, by polling for a remote one.
+/// Waits until a journal changes: with inotify for a local one, by polling for a remote one.
 pub struct JournalWatch(Option<Arc<OwnedFd>>);
 
-/// A place of state is looked at this often.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// How often a remote journal is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl JournalWatch {
     /// Starts to watch the journal of `project`.
-    pub fn of(project: &Project) -> Result<Self, Error> {
-        if project.shared().is_some() {
+    pub fn new(project: &Project) -> Result<Self, Error> {
+        if project.remote().is_some() {
             return Ok(Self(None));
         }
         let path = project.journal_path();
         let watch = || -> std::io::Result<Self> {
-            let folder = path.parent().unwrap_or(Path::new("."));
+            let dir = path.parent().unwrap_or(Path::new("."));
             let fd = inotify::init(inotify::CreateFlags::CLOEXEC)?;
-            inotify::add_watch(&fd, folder, inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE)?;
+            inotify::add_watch(&fd, dir, inotify::WatchFlags::MODIFY | inotify::WatchFlags::CREATE)?;
             Ok(Self(Some(Arc::new(fd))))
         };
         watch().map_err(|error| {
@@ -78,8 +81,8 @@ impl JournalWatch {
     /// Returns when the journal may have changed.
     pub async fn wait(&self) {
         let Some(fd) = &self.0 else {
-            // Of a simulated cluster, the time of tasks is virtual.
-            let _ = tokio::task::spawn_blocking(|| std::thread::sleep(LOOK_AGAIN)).await;
+            // Sleep on a thread, because Tokio's clock is virtual in a simulated cluster.
+            let _ = tokio::task::spawn_blocking(|| std::thread::sleep(POLL_INTERVAL)).await;
             return;
         };
         let fd = Arc::clone(fd);

@@ -1,6 +1,6 @@
 //! Lists and rotates the cluster's keys, and re-encrypts the keyring.
 
-use castrum_model::keys::{Keys, Stage};
+use castrum_model::keys::{PublicKeys, RotationStage};
 use castrum_model::names::NodeName;
 use castrum_planner::change::Change;
 use castrum_planner::lock::Lock;
@@ -12,7 +12,7 @@ use super::frontend::{Confirmation, Frontend};
 use super::operation::Operation;
 use super::preview::{Preview, preview};
 use super::safeguards::{preflight, refuse_without_keyring};
-use crate::keyring::{KeyFact, Keyring, KeyringError, Unlock};
+use crate::keyring::{KeyInfo, Keyring, KeyringError, Unlock};
 
 /// The keys of a cluster, and which of them the nodes use.
 pub struct KeyList {
@@ -21,7 +21,7 @@ pub struct KeyList {
     /// The keyring.
     pub keyring: Keyring,
     /// The certificate authorities that are still trusted.
-    pub facts: Vec<KeyFact>,
+    pub authorities: Vec<KeyInfo>,
 }
 
 /// Lists the keys of the cluster.
@@ -29,49 +29,55 @@ pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<Key
     let lock = context.existing_lock()?;
     let preview = preview(context, frontend, Some(lock.clone())).await?;
     let keyring = context.trust(&lock.pins.cluster_id)?.keyring()?;
-    let facts = keyring.key_facts().map_err(KeyringError::from)?;
-    Ok(KeyList { preview, keyring, facts })
+    let authorities = keyring.key_infos().map_err(KeyringError::from)?;
+    Ok(KeyList { preview, keyring, authorities })
 }
 
 /// Replaces all keys while the cluster keeps running.
 pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "keys rotate")?;
     let lock = context.existing_lock()?;
-    let seen = preview(context, frontend, Some(lock.clone())).await?;
-    refuse_without_keyring(context, &seen.observed)?;
+    let current = preview(context, frontend, Some(lock.clone())).await?;
+    refuse_without_keyring(context, &current.observed)?;
     refuse_without_keys(context)?;
     let trust = context.trust(&lock.pins.cluster_id)?;
-    let stage = seen.desired.keys.stage;
-    if stage != Stage::Steady {
-        let text = format!("a rotation of the keys is under way already, in the stage `{}`", stage.as_str());
+    let stage = current.desired.keys.stage;
+    if stage != RotationStage::Steady {
+        let text = format!("a key rotation is already in progress (stage `{}`)", stage.as_str());
         let blueprint = context.project.blueprint_path().display();
         return Err(Error::new(ErrorClass::Refused, text)
-            .hint(format!("`castrum apply {blueprint}` takes it to its end"))
-            .hint(format!("`castrum keys -f {blueprint}` shows how far it is")));
+            .hint(format!("run `castrum apply {blueprint}` to finish it"))
+            .hint(format!("run `castrum keys -f {blueprint}` to see its progress")));
     }
-    seen.refuse_other_machines("keys rotate")?;
-    seen.refuse_more_or_fewer("keys rotate")?;
+    current.refuse_machine_replacements("keys rotate")?;
+    current.refuse_scaling("keys rotate")?;
     let is_reachable =
-        |node: &NodeName| seen.observed.nodes.get(node).is_some_and(|seen| seen.heard.is_some());
-    let unreachable: Vec<_> = seen.desired.nodes.keys().filter(|node| !is_reachable(node)).cloned().collect();
-    let nodes = seen.desired.nodes.len();
-    let changes = prove(context, &lock, seen, trust.keys_once_rotating()?).await?;
+        |node: &NodeName| current.observed.nodes.get(node).is_some_and(|current| current.heartbeat.is_some());
+    let unreachable: Vec<_> =
+        current.desired.nodes.keys().filter(|node| !is_reachable(node)).cloned().collect();
+    let nodes = current.desired.nodes.len();
+    let changes = check_rotation(context, &lock, current, trust.preview_rotation()?).await?;
     frontend.confirm(Confirmation::RotateKeys { nodes, unreachable: &unreachable, changes: &changes })?;
     trust.begin_rotation()?;
     converge(&operation, Request { approved: true, ..Request::default() }).await
 }
 
-/// Refuses what could not be carried out with the keys of a rotation: one that has begun cannot be taken back, and every run would go
-/// on with it. Gives what is otherwise than it was applied, and comes with it.
-async fn prove(context: &Context, lock: &Lock, seen: Preview, rotating: Keys) -> Result<Vec<Change>, Error> {
-    seen.masters(Some(lock))?;
-    seen.refuse_without_masters(Some(lock))?;
-    let desired = seen.desired.clone().with_keys(rotating);
-    let seen = Preview { desired, ..seen };
-    let plan = seen.plan(context, Some(lock))?;
+/// Runs the safety checks with the rotated keys, because a started rotation cannot be undone and every later
+/// run continues it. Returns the pending changes that are applied together with the rotation.
+async fn check_rotation(
+    context: &Context,
+    lock: &Lock,
+    current: Preview,
+    rotating: PublicKeys,
+) -> Result<Vec<Change>, Error> {
+    current.masters(Some(lock))?;
+    current.refuse_without_masters(Some(lock))?;
+    let desired = current.desired.clone().with_keys(rotating);
+    let current = Preview { desired, ..current };
+    let plan = current.plan(context, Some(lock))?;
     plan.check()?;
-    context.refuse_fixed_settings(Some(lock), &seen)?;
-    preflight(&seen).await?;
+    context.refuse_fixed_settings(Some(lock), &current)?;
+    preflight(&current).await?;
     Ok(plan.changes)
 }
 
@@ -83,10 +89,10 @@ pub fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), 
     if !lock.state.restores().is_empty() {
         return Err(Error::new(
             ErrorClass::Refused,
-            "a restore is under way, of a backup that is sealed as the keyring is now",
+            "a restore is in progress, and its backup is encrypted with the current key",
         )
         .hint(format!(
-            "`castrum apply {}` takes it to its end",
+            "run `castrum apply {}` to finish the restore first",
             context.project.blueprint_path().display()
         )));
     }
@@ -102,5 +108,6 @@ fn refuse_without_keys(context: &Context) -> Result<(), Error> {
     if context.has_keyring()? {
         return Ok(());
     }
-    Err(Error::new(ErrorClass::Other, "there are no keys yet").hint("`castrum apply` makes them"))
+    Err(Error::new(ErrorClass::Other, "the cluster has no keys yet")
+        .hint("run `castrum apply` to create them"))
 }

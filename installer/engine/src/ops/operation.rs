@@ -1,12 +1,13 @@
-//! The frame of an operation that changes a cluster: its exclusive lock, its journal and the result of its run.
+//! The common parts of every operation that changes a cluster: its exclusive lock, its journal and the result
+//! of its run.
 
 use std::sync::Arc;
 
 use castrum_model::names::{ClusterId, Role, Timestamp};
 use castrum_model::status::Phase;
 use castrum_planner::desired::Desired;
-use castrum_planner::event::What;
-use castrum_planner::plan::{Area, Progress};
+use castrum_planner::event::EventKind;
+use castrum_planner::plan::{FailureArea, Progress};
 use castrum_provider::{Clock, Fleet};
 
 use super::context::Context;
@@ -18,7 +19,10 @@ use crate::cancel::Cancel;
 use crate::events::{Events, Listener};
 use crate::keyring::trust::{Trust, unix_seconds};
 use crate::reconcile::{Engine, Noop, Outcome, ProjectPort, Sites, TrustedProject};
-use crate::state::{Guard, Holder, Journal, Lease, Project, ProjectError, StateError, TakeError, told};
+use crate::state::{
+    AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, ProjectError, StateError,
+    describe_lease,
+};
 
 /// An operation in progress. It holds the project's file lock and, with remote state, the lease until it is dropped.
 pub(super) struct Operation<'a> {
@@ -28,7 +32,7 @@ pub(super) struct Operation<'a> {
     verb: &'static str,
     /// The run id.
     id: String,
-    _guard: Guard,
+    _guard: CommandLock,
 }
 
 /// How a run of the engine ended.
@@ -50,8 +54,8 @@ impl RunResult {
     /// Emits the last event of a run and returns its result.
     pub(super) fn finish(engine: &Engine, outcome: Outcome, failure: Option<ErrorClass>) -> Self {
         let result = Self { outcome, failure, ended_at: engine.clock.now() };
-        let (progress, debt) = (result.outcome.progress, result.outcome.plan.debt.clone());
-        engine.events.say(What::RunFinished { progress, debt, code: result.code() });
+        let (progress, failures) = (result.outcome.progress, result.outcome.plan.failures.clone());
+        engine.events.emit(EventKind::RunFinished { progress, failures, code: result.code() });
         result
     }
 }
@@ -65,24 +69,24 @@ impl<'a> Operation<'a> {
     ) -> Result<Self, Error> {
         let (project, id) = (&context.project, format!("{:x}-{:x}", unix_seconds(), std::process::id()));
         project.check_bucket()?;
-        project.make_work_dir()?;
-        let holder = Holder { run: id.clone(), pid: std::process::id(), verb: verb.to_owned() };
-        let guard = Guard::take(&project.work_dir(), &holder).map_err(|error| match error {
-            ProjectError::Held { .. } => Error::of(ErrorClass::Locked, &error)
-                .hint("wait until it has ended; `castrum events --follow` shows what it does"),
+        project.create_work_dir()?;
+        let holder = LockHolder { run: id.clone(), pid: std::process::id(), verb: verb.to_owned() };
+        let guard = CommandLock::take(&project.work_dir(), &holder).map_err(|error| match error {
+            ProjectError::Locked { .. } => Error::from_error(ErrorClass::Locked, &error)
+                .hint("wait for the other command to finish; `castrum events --follow` shows its progress"),
             _ => error.into(),
         })?;
         let operation = Self { context, frontend, verb, id, _guard: guard };
-        if let Some(shared) = project.shared() {
+        if let Some(shared) = project.remote() {
             let wait = |lease: &Lease| {
                 frontend.note(&format!(
-                    "{} may be at work; its lease is watched for {} s, and taken over if it is not renewed\n",
-                    told(lease),
+                    "the state is leased by {}; waiting {} s, then taking over the lease unless it is renewed\n",
+                    describe_lease(lease),
                     lease.length_ms / 1000
                 ));
             };
-            shared.take(&holder, &wait).map_err(|error| untaken(&error, project))?;
-            project.meet()?;
+            shared.acquire_lease(&holder, &wait).map_err(|error| lease_error(&error, project))?;
+            project.sync_with_backend()?;
         }
         Ok(operation)
     }
@@ -95,11 +99,11 @@ impl<'a> Operation<'a> {
         let nodes = self.context.blueprint.groups.values().map(|group| group.count as usize).sum();
         let mut listeners: Vec<Box<dyn Listener>> = vec![Box::new(journal)];
         listeners.extend(self.frontend.listener(Activity::Run { nodes, clock }));
-        if let Some(remote) = project.shared().and_then(|shared| shared.chronicle()) {
+        if let Some(remote) = project.remote().and_then(|shared| shared.journal_listener()) {
             listeners.push(Box::new(remote));
         }
         let events = Events::new(&self.id, Arc::clone(clock), listeners);
-        events.say(What::RunStarted { verb: self.verb.to_owned(), cluster: cluster.clone() });
+        events.emit(EventKind::RunStarted { command: self.verb.to_owned(), cluster: cluster.clone() });
         Ok(events)
     }
 
@@ -116,16 +120,18 @@ impl<'a> Operation<'a> {
             Some(trust) => Arc::new(TrustedProject { trust, project: Arc::clone(&self.context.project) }),
             None => Arc::new(Noop),
         };
-        let lease = self.context.project.shared().and_then(|shared| shared.tenure());
-        let cancel = self.frontend.cancellation().bound_to(lease);
+        let lease = self.context.project.remote().and_then(|shared| shared.lease_guard());
+        let cancel = self.frontend.cancellation().with_lease_guard(lease);
         Engine { clock: clock(&sites), sites, fleet, project, events, cancel }
     }
 
     /// Fails if the lease was lost during the run.
     pub(super) fn check_lease(&self) -> Result<(), Error> {
-        let Some(shared) = self.context.project.shared() else { return Ok(()) };
-        match shared.tenure() {
-            Some(tenure) if !tenure.holds() => Err(StateError::Gone(shared.gone(&tenure)).into()),
+        let Some(shared) = self.context.project.remote() else { return Ok(()) };
+        match shared.lease_guard() {
+            Some(lease_guard) if !lease_guard.is_held() => {
+                Err(StateError::LeaseLost(shared.loss_reason(&lease_guard)).into())
+            }
             _ => Ok(()),
         }
     }
@@ -133,22 +139,22 @@ impl<'a> Operation<'a> {
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
-        if let Some(shared) = self.context.project.shared() {
+        if let Some(shared) = self.context.project.remote() {
             shared.release();
         }
     }
 }
 
-fn untaken(error: &TakeError, project: &Project) -> Error {
+fn lease_error(error: &AcquireLeaseError, project: &Project) -> Error {
     match error {
-        TakeError::Held(lease) => Error::of(ErrorClass::Locked, error).hint(format!(
-            "wait until it has ended; if it never will, `castrum unlock {} -f {}` breaks its lease",
+        AcquireLeaseError::Held(lease) => Error::from_error(ErrorClass::Locked, error).hint(format!(
+            "wait for the other command to finish; if it has died, break its lease with `castrum unlock {} -f {}`",
             lease.id,
             project.blueprint_path().display()
         )),
-        TakeError::Careless(_) => Error::of(ErrorClass::Preflight, error)
-            .hint("use a store that knows `If-Match` and `If-None-Match` on writes, as S3 does"),
-        TakeError::Place(place) => Error::of(ErrorClass::Other, error).hint(place.remedy()),
+        AcquireLeaseError::NoConditionalWrites(_) => Error::from_error(ErrorClass::Preflight, error)
+            .hint("use an object store that supports conditional writes (`If-Match` and `If-None-Match`), such as S3"),
+        AcquireLeaseError::Backend(cause) => Error::from_error(ErrorClass::Other, error).hint(cause.hint()),
     }
 }
 
@@ -174,28 +180,33 @@ pub(super) fn classify(outcome: &Outcome, desired: &Desired) -> Option<ErrorClas
     Some(match outcome.progress {
         None => ErrorClass::Interrupted,
         Some(Progress::Converged) => return None,
-        Some(_) if outcome.plan.debt.iter().any(|debt| debt.area == Area::Preflight) => ErrorClass::Preflight,
-        Some(_) if outcome.plan.debt.iter().any(|debt| debt.area == Area::Health) => ErrorClass::Health,
+        Some(_) if outcome.plan.failures.iter().any(|failure| failure.area == FailureArea::Preflight) => {
+            ErrorClass::Preflight
+        }
+        Some(_) if outcome.plan.failures.iter().any(|failure| failure.area == FailureArea::Health) => {
+            ErrorClass::Health
+        }
         Some(_) if usable(outcome, desired) => ErrorClass::Partial,
-        Some(_) => match outcome.plan.debt.iter().map(|debt| debt.area).min() {
-            Some(Area::Safety) => ErrorClass::Refused,
-            Some(Area::Preflight) => ErrorClass::Preflight,
-            Some(Area::Infrastructure) => ErrorClass::Infrastructure,
-            Some(Area::Boot) => ErrorClass::Boot,
-            Some(Area::Health | Area::Platform) | None => ErrorClass::Platform,
+        Some(_) => match outcome.plan.failures.iter().map(|failure| failure.area).min() {
+            Some(FailureArea::Safety) => ErrorClass::Refused,
+            Some(FailureArea::Preflight) => ErrorClass::Preflight,
+            Some(FailureArea::Infrastructure) => ErrorClass::Infrastructure,
+            Some(FailureArea::Boot) => ErrorClass::Boot,
+            Some(FailureArea::Health | FailureArea::Platform) | None => ErrorClass::Platform,
         },
     })
 }
 
-/// Whether the platform can be used all the same: a majority of masters is healthy in every component.
+/// Whether the cluster is usable despite failures: on a majority of masters, every component is healthy.
 fn usable(outcome: &Outcome, desired: &Desired) -> bool {
     let masters = || desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let carried = &desired.carried[&Role::Master];
+    let components = &desired.role_components[&Role::Master];
     let healthy = |name| {
-        let heard = outcome.observed.nodes.get(name).and_then(|seen| seen.heard.as_ref());
-        heard.is_some_and(|heard| {
-            let phase = |component| heard.status.components.get(component).map(|status| status.phase);
-            carried.iter().all(|component| phase(component) == Some(Phase::Healthy))
+        let heartbeat =
+            outcome.observed.nodes.get(name).and_then(|observed_node| observed_node.heartbeat.as_ref());
+        heartbeat.is_some_and(|heartbeat| {
+            let phase = |component| heartbeat.status.components.get(component).map(|status| status.phase);
+            components.iter().all(|component| phase(component) == Some(Phase::Healthy))
         })
     };
     masters().filter(|(name, _)| healthy(*name)).count() > masters().count() / 2

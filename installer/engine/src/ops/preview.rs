@@ -5,33 +5,33 @@ use std::sync::Arc;
 
 use castrum_model::names::{ComponentName, ResourceKind, ResourcePath, SiteName, Timestamp};
 use castrum_model::resource::{MachineSpec, ResourceSpec};
-use castrum_planner::change::{Change, Holdings, MachineChange, Remade};
+use castrum_planner::change::{Change, DeployedVersions, MachineChange, MachineDiff};
 use castrum_planner::deployed;
 use castrum_planner::desired::Desired;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{Lock, Makeup};
+use castrum_planner::lock::{AppliedConfig, Lock};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast, Progress};
-use castrum_planner::safety::{Proof, prove};
+use castrum_planner::safety::{DisruptionReport, check_disruption};
 use castrum_provider::{Clock, Failure};
 
-use super::context::{Context, UNPINNED_IMAGE, assumed_lock};
+use super::context::{Context, UNPINNED_IMAGE, lock_with_placeholders};
 use super::environment::{clock, observer_fleet};
 use super::error::{Error, ErrorClass};
 use super::frontend::{Activity, Frontend};
-use super::safeguards::{refuse_breaches, refuse_forbidden};
+use super::safeguards::{refuse_forbidden, refuse_violations};
 use crate::keyring::trust::Trust;
 use crate::reconcile::{Engine, Sites};
 
-/// What a plan looks at: the cluster as it is, as far as it can be seen without changing anything.
+/// The input of a plan: the desired cluster and a read-only observation of it.
 pub struct Preview {
     /// The desired cluster.
     pub desired: Desired,
-    /// What each component shall be made of.
-    pub(super) makeups: BTreeMap<ComponentName, Makeup>,
-    /// What is otherwise of machines, and is to be written down.
-    pub(super) remade: Remade,
-    /// What is told of that.
+    /// The desired configuration of each component.
+    pub(super) component_configs: BTreeMap<ComponentName, AppliedConfig>,
+    /// Differences in machine configuration that a run must record in the lock file.
+    pub(super) machine_drift: MachineDiff,
+    /// The same differences, in the form shown to the user.
     pub(super) machines: Vec<MachineChange>,
     /// The observed cluster.
     pub observed: Observed,
@@ -40,32 +40,32 @@ pub struct Preview {
     pub clock: Arc<dyn Clock>,
 }
 
-/// Looks at the cluster of `context`; nothing is written.
+/// Observes the cluster of `context` without writing anything.
 pub(super) async fn preview(
     context: &Context,
     frontend: &dyn Frontend,
     lock: Option<Lock>,
 ) -> Result<Preview, Error> {
-    preview_by(context, frontend, lock, Engine::observe).await
+    preview_with(context, frontend, lock, Engine::observe).await
 }
 
-/// The same, by this way of looking.
-pub(super) async fn preview_by(
+/// Like [`preview`], but with a custom observation function.
+pub(super) async fn preview_with(
     context: &Context,
     frontend: &dyn Frontend,
     lock: Option<Lock>,
     observe: impl AsyncFnOnce(&Engine, &Desired) -> Observed,
 ) -> Result<Preview, Error> {
     let exists = lock.is_some();
-    let mut lock = assumed_lock(context, lock);
+    let mut lock = lock_with_placeholders(context, lock);
     let sites = context.sites(&lock).await?;
-    let remade = context.remade(&lock, &sites);
+    let machine_drift = context.machine_drift(&lock, &sites);
     let trust =
         (exists && context.has_keyring()?).then(|| context.trust(&lock.pins.cluster_id)).transpose()?;
     let mut desired = context
         .desired(&lock, &sites)?
         .with_keys(trust.as_deref().map(Trust::keys).transpose()?.unwrap_or_default());
-    let makeups = context.makeups(&lock);
+    let component_configs = context.component_configs(&lock);
     let clock = clock(&sites);
     let observed = if exists {
         let fleet = observer_fleet(&lock.pins.cluster_id, &sites, trust.as_ref())?;
@@ -73,30 +73,31 @@ pub(super) async fn preview_by(
             Engine::observer(sites.clone(), fleet, Arc::clone(&clock), frontend.listener(Activity::Observe));
         observe(&engine, &desired).await
     } else {
-        // Nothing was ever made: there is no label to look for.
+        // The cluster was never created, so no labelled resources exist.
         Observed { taken_at: clock.now(), ..Observed::default() }
     };
-    remade.take_in(&mut lock.state, &desired, &observed);
-    let machines = remade.changes(&lock.state);
+    machine_drift.record(&mut lock.state, &desired, &observed);
+    let machines = machine_drift.changes(&lock.state);
     desired.state = lock.state;
-    Ok(Preview { desired, makeups, remade, machines, observed, sites, clock })
+    Ok(Preview { desired, component_configs, machine_drift, machines, observed, sites, clock })
 }
 
 impl Preview {
-    /// The same, in which nodes try once more what they went back from, if that is asked for.
-    pub(super) fn trying_again(self, asked: bool) -> Self {
-        if !asked {
+    /// If `retry` is set, makes nodes retry the changes that they rolled back.
+    pub(super) fn with_retry(self, retry: bool) -> Self {
+        if !retry {
             return self;
         }
-        Self { desired: self.desired.tried_again(&self.observed), ..self }
+        Self { desired: self.desired.with_retries(&self.observed), ..self }
     }
 
     /// Forecasts a run and checks its safety. `lock` supplies the configuration that was last applied.
     pub(super) fn plan(&self, context: &Context, lock: Option<&Lock>) -> Result<PlanReport, Error> {
         let forecast = self.forecast()?;
-        let holdings = deployed::compare(&self.desired, &self.observed, &forecast);
-        let changes = context.changes(lock, &self.makeups, &holdings);
-        let proof = prove(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
+        let deployed_versions = deployed::compare(&self.desired, &self.observed, &forecast);
+        let changes = context.changes(lock, &self.component_configs, &deployed_versions);
+        let disruption =
+            check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
         let mut blocked_removals = self.removals();
         for step in forecast.rounds.iter().flat_map(|round| &round.steps) {
             if let Action::Remove { path } = &step.action {
@@ -104,7 +105,14 @@ impl Preview {
             }
         }
         let machines = self.machines.clone();
-        Ok(PlanReport { changes, machines, proof, blocked_removals, holdings, ..self.report(forecast) })
+        Ok(PlanReport {
+            changes,
+            machines,
+            disruption,
+            blocked_removals,
+            deployed_versions,
+            ..self.report(forecast)
+        })
     }
 
     /// A report that lists only the steps of `forecast`.
@@ -113,11 +121,11 @@ impl Preview {
             forecast,
             changes: Vec::new(),
             machines: Vec::new(),
-            proof: Proof::default(),
+            disruption: DisruptionReport::default(),
             blocked_removals: BTreeSet::new(),
             observed: self.observed.clone(),
             now: self.clock.now(),
-            holdings: Holdings::default(),
+            deployed_versions: DeployedVersions::default(),
         }
     }
 
@@ -127,8 +135,8 @@ impl Preview {
         for (site, provider) in &self.sites.0 {
             let located = |failure: Failure| SiteFailure {
                 site: site.to_string(),
-                said: failure.message,
-                remedy: failure.hint,
+                message: failure.message,
+                hint: failure.hint,
             };
             failures.extend(provider.preflight(&self.replacements(site)).await.into_iter().map(located));
         }
@@ -137,7 +145,7 @@ impl Preview {
 
     /// The existing resources that are no longer declared or will be replaced. A run deletes no others.
     pub(super) fn removals(&self) -> BTreeSet<ResourcePath> {
-        let desired = self.desired.as_seen(&self.observed);
+        let desired = self.desired.adjusted_to(&self.observed);
         let existing = self.observed.resources.keys();
         existing
             .filter(|path| !desired.resources.contains_key(*path) || desired.is_replaced(path))
@@ -167,7 +175,7 @@ impl Preview {
 
     pub(super) fn forecast(&self) -> Result<Forecast, Error> {
         let forecast = forecast(&self.desired, &self.observed, self.clock.now());
-        forecast.map_err(|error| Error::of(ErrorClass::InvalidBlueprint, &error))
+        forecast.map_err(|error| Error::from_error(ErrorClass::InvalidBlueprint, &error))
     }
 }
 
@@ -180,14 +188,14 @@ pub struct PlanReport {
     /// Changes to machines since they were created.
     pub machines: Vec<MachineChange>,
     /// The result of the disruption check.
-    pub proof: Proof,
+    pub disruption: DisruptionReport,
     /// Resources that the run also deletes if their removal becomes unblocked.
     pub blocked_removals: BTreeSet<ResourcePath>,
     /// The observation that the plan starts from.
     pub observed: Observed,
     /// The time of the plan.
     pub now: Timestamp,
-    pub(super) holdings: Holdings,
+    pub(super) deployed_versions: DeployedVersions,
 }
 
 impl PlanReport {
@@ -198,14 +206,14 @@ impl PlanReport {
 
     /// Whether the cluster differs from the blueprint, including differences that no step can fix.
     pub fn has_differences(&self) -> bool {
-        let has_failures = self.forecast.rounds.iter().any(|round| !round.debt.is_empty());
+        let has_failures = self.forecast.rounds.iter().any(|round| !round.failures.is_empty());
         self.has_steps() || has_failures || self.forecast.progress == Progress::Pending
     }
 
     /// Fails if the plan contains a forbidden change or an avoidable disruption.
     pub fn check(&self) -> Result<(), Error> {
         refuse_forbidden(&self.changes)?;
-        refuse_breaches(&self.proof)
+        refuse_violations(&self.disruption)
     }
 }
 
@@ -215,7 +223,7 @@ pub struct SiteFailure {
     /// The site.
     pub site: String,
     /// The provider's message.
-    pub said: String,
+    pub message: String,
     /// The provider's hint.
-    pub remedy: Option<String>,
+    pub hint: Option<String>,
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName};
 use castrum_model::os::RELEASE;
-use castrum_model::resource::{Abilities, ExistingMachine};
+use castrum_model::resource::{Capabilities, ExistingMachine};
 use castrum_planner::lock::existing_machines;
-use castrum_provider::conformance::{Candidate, Ground, Opened, Outcome, Suite};
+use castrum_provider::conformance::{CheckReport, ProviderFactory, ProviderInstance, Suite, SuiteConfig};
 use castrum_provider::{
-    Deadlines, Executable, Failure, FailureClass, Hello, ProcessProvider, ValidationRequest,
+    CallTimeouts, Executable, Failure, FailureClass, Hello, ProcessProvider, ValidationRequest,
 };
 use castrum_provider_sim::World;
 use futures_util::future::join_all;
@@ -23,74 +23,79 @@ use super::context::Context;
 use super::error::{Error, ErrorClass};
 use super::frontend::{Confirmation, Frontend, Report};
 use super::operation::unless_forced;
-use super::providers::{self, BUILT_IN, OpenError, Place};
+use super::providers::{self, BUILT_IN, OpenError, ProviderParams};
 
 /// How long one check may take.
-const PATIENCE: Duration = Duration::from_mins(30);
-/// How long an executable may take to say what it is.
-const INTRODUCTION: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_mins(30);
+/// How long a provider executable may take to complete the handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A provider that can be named in a blueprint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProviderInfo {
     /// Its name.
     pub name: String,
-    /// Its executable; `None`: it is built in.
+    /// The path of its executable. `None` for a built-in provider.
     pub path: Option<PathBuf>,
-    /// Its version, if it tells.
+    /// Its version, if it reports one.
     pub version: Option<String>,
-    /// What it can do, or why it does not say so without a site.
-    pub abilities: Result<Abilities, Failure>,
+    /// Its capabilities, or the error from starting it without site settings.
+    pub capabilities: Result<Capabilities, Failure>,
 }
 
 /// Lists the built-in providers and the provider executables.
 pub async fn list_providers() -> Result<Vec<ProviderInfo>, Error> {
-    let nobody = ClusterId::from_bytes([0; 6]);
-    let site: SiteName = "list".parse().map_err(|error| Error::of(ErrorClass::Other, &error))?;
+    let dummy_cluster = ClusterId::from_bytes([0; 6]);
+    let site: SiteName = "list".parse().map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
     let mut listed = Vec::new();
     for name in BUILT_IN {
-        let world = World::new(nobody.clone());
-        let abilities = match providers::open(name, place(&nobody, &site, &BTreeMap::new(), &world)).await {
-            Ok(opened) => Ok(opened.provider.abilities()),
-            Err(error) => Err(refused(error)),
-        };
+        let world = World::new(dummy_cluster.clone());
+        let capabilities =
+            match providers::open(name, provider_params(&dummy_cluster, &site, &BTreeMap::new(), &world))
+                .await
+            {
+                Ok(opened) => Ok(opened.provider.capabilities()),
+                Err(error) => Err(refused(error)),
+            };
         let version = Some(env!("CARGO_PKG_VERSION").to_owned());
-        listed.push(ProviderInfo { name: name.to_owned(), path: None, version, abilities });
+        listed.push(ProviderInfo { name: name.to_owned(), path: None, version, capabilities });
     }
-    let found = Executable::all(&providers::folders());
-    let named = found.into_values().filter(|found| {
-        // A blueprint could not name any other.
+    let found = Executable::all(&providers::search_dirs());
+    let candidate = found.into_values().filter(|found| {
+        // A blueprint can only refer to providers whose name is a valid label.
         !providers::is_built_in(found.name()) && found.name().parse::<SiteName>().is_ok()
     });
-    listed.extend(join_all(named.map(|found| introduce(found, &nobody, &site))).await);
+    listed.extend(join_all(candidate.map(|found| query_executable(found, &dummy_cluster, &site))).await);
     Ok(listed)
 }
 
-/// What an executable says of itself, for a site that it need not know.
-async fn introduce(found: Executable, cluster: &ClusterId, site: &SiteName) -> ProviderInfo {
+/// Starts a provider executable with a dummy site to read its version and capabilities.
+async fn query_executable(found: Executable, cluster: &ClusterId, site: &SiteName) -> ProviderInfo {
     let (name, path) = (found.name().to_owned(), Some(found.path().to_owned()));
-    let deadlines = Deadlines { greeting: INTRODUCTION, ..Deadlines::default() };
+    let deadlines = CallTimeouts { handshake: HANDSHAKE_TIMEOUT, ..CallTimeouts::default() };
     let hello = Hello::new(cluster.clone(), site.clone(), BTreeMap::new());
-    let (version, abilities) = match ProcessProvider::start(found, hello, deadlines).await {
+    let (version, capabilities) = match ProcessProvider::start(found, hello, deadlines).await {
         Ok(provider) => {
-            let told: (_, Result<Abilities, _>) =
-                (Some(provider.version().to_owned()), Ok(castrum_provider::Provider::abilities(&provider)));
+            let info: (_, Result<Capabilities, _>) = (
+                Some(provider.version().to_owned()),
+                Ok(castrum_provider::Provider::capabilities(&provider)),
+            );
             provider.shutdown().await;
-            told
+            info
         }
         Err(failure) => (None, Err(failure)),
     };
-    ProviderInfo { name, path, version, abilities }
+    ProviderInfo { name, path, version, capabilities }
 }
 
-fn place<'a>(
+fn provider_params<'a>(
     cluster: &'a ClusterId,
     site: &'a SiteName,
     settings: &'a BTreeMap<String, Value>,
     world: &'a Arc<World>,
-) -> Place<'a> {
+) -> ProviderParams<'a> {
     let (machines, former, listening) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-    Place {
+    ProviderParams {
         cluster,
         site,
         settings,
@@ -115,26 +120,26 @@ fn refused(error: OpenError) -> Failure {
     }
 }
 
-/// A provider to be checked: by name, with the settings of a site.
-struct Named {
+/// The provider under test, with the settings of a site.
+struct ProviderUnderTest {
     name: String,
     site: SiteName,
     settings: BTreeMap<String, Value>,
-    /// Settings over those, under which the place does not answer.
+    /// Setting overrides that make the provider's API unreachable.
     unreachable: BTreeMap<String, Value>,
     machines: BTreeMap<ResourcePath, ExistingMachine>,
-    /// A world for each cluster, where they are simulated.
+    /// The simulated world of each cluster, for the `sim` provider.
     worlds: Mutex<BTreeMap<ClusterId, Arc<World>>>,
 }
 
-impl Named {
-    fn of(options: ProviderCheckOptions<'_>) -> Result<Self, Error> {
-        let usage = |error: &dyn std::error::Error| Error::of(ErrorClass::Usage, error);
+impl ProviderUnderTest {
+    fn new(options: ProviderCheckOptions<'_>) -> Result<Self, Error> {
+        let usage = |error: &dyn std::error::Error| Error::from_error(ErrorClass::Usage, error);
 
-        // A provider's name is a label, as a site's is.
+        // Provider names follow the same rules as site names.
         let _: SiteName = options.name.parse().map_err(|error| usage(&error))?;
         let (site, settings, machines) = if let Some((file, site)) = options.site {
-            of_blueprint(file, site, options.name)?
+            site_from_blueprint(file, site, options.name)?
         } else {
             let site = "check".parse().map_err(|error| usage(&error))?;
             (site, options.settings, BTreeMap::new())
@@ -147,26 +152,26 @@ impl Named {
         &self,
         cluster: &ClusterId,
         settings: &BTreeMap<String, Value>,
-    ) -> Result<Opened, OpenError> {
+    ) -> Result<ProviderInstance, OpenError> {
         let world = {
             let mut worlds = self.worlds.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::clone(worlds.entry(cluster.clone()).or_insert_with(|| World::new(cluster.clone())))
         };
-        let place = place(cluster, &self.site, settings, &world);
-        providers::open(&self.name, Place { machines: self.machines.clone(), ..place }).await
+        let params = provider_params(cluster, &self.site, settings, &world);
+        providers::open(&self.name, ProviderParams { machines: self.machines.clone(), ..params }).await
     }
 
-    /// The nodes to check with: those of machines that exist already, or any.
+    /// The nodes to test with: the declared existing hosts, or else two generated names.
     fn nodes(&self) -> Vec<(NodeName, Option<ExistingMachine>)> {
         if self.machines.is_empty() {
             let names = ["check-1", "check-2"].into_iter().filter_map(|name| name.parse().ok());
             return names.map(|name| (name, None)).collect();
         }
-        let named = self.machines.iter().filter_map(|(path, machine)| {
+        let candidate = self.machines.iter().filter_map(|(path, machine)| {
             let node = path.name.parse().ok()?;
             Some((node, Some(machine.clone())))
         });
-        named.collect()
+        candidate.collect()
     }
 
     fn zones(&self) -> Vec<String> {
@@ -174,22 +179,29 @@ impl Named {
         zones.into_iter().flatten().filter_map(|zone| zone.as_str().map(str::to_owned)).collect()
     }
 
-    /// What only the provider tells of the place.
-    async fn learn(&self, ground: Ground, opened: &Opened) -> Result<Ground, Error> {
-        let makes_subnets = opened.provider.abilities().kinds.contains(&ResourceKind::Subnet);
-        if makes_subnets && ground.zones.is_empty() {
-            let text = format!("no zone is known to make subnets of `{}` in", self.name);
-            return Err(Error::new(ErrorClass::Usage, text).hint("name one: `--setting 'zones=[\"ZONE\"]'`"));
+    /// Completes the test environment with the provider's image, and checks that zones are set if the
+    /// provider needs them.
+    async fn complete_environment(
+        &self,
+        environment: SuiteConfig,
+        opened: &ProviderInstance,
+    ) -> Result<SuiteConfig, Error> {
+        let makes_subnets = opened.provider.capabilities().kinds.contains(&ResourceKind::Subnet);
+        if makes_subnets && environment.zones.is_empty() {
+            let text = format!("provider `{}` needs a zone to create subnets in, but none is set", self.name);
+            return Err(
+                Error::new(ErrorClass::Usage, text).hint("set one with `--setting 'zones=[\"ZONE\"]'`")
+            );
         }
-        let Some(images) = opened.provider.images() else { return Ok(ground) };
+        let Some(images) = opened.provider.images() else { return Ok(environment) };
         let found = images.find(RELEASE).await;
-        Ok(Ground { image: Some(found.map_err(Error::from)?), ..ground })
+        Ok(SuiteConfig { image: Some(found.map_err(Error::from)?), ..environment })
     }
 }
 
-type OfBlueprint = (SiteName, BTreeMap<String, Value>, BTreeMap<ResourcePath, ExistingMachine>);
+type SiteDeclaration = (SiteName, BTreeMap<String, Value>, BTreeMap<ResourcePath, ExistingMachine>);
 
-fn of_blueprint(file: &Path, site: &str, provider: &str) -> Result<OfBlueprint, Error> {
+fn site_from_blueprint(file: &Path, site: &str, provider: &str) -> Result<SiteDeclaration, Error> {
     let context = Context::load(file)?;
     let blueprint = &context.blueprint;
     let Some((name, declared)) = blueprint.sites.iter().find(|(name, _)| name.as_str() == site) else {
@@ -199,19 +211,20 @@ fn of_blueprint(file: &Path, site: &str, provider: &str) -> Result<OfBlueprint, 
     };
     if declared.provider != provider {
         let text = format!("the provider of the site `{site}` is `{}`", declared.provider);
-        return Err(Error::new(ErrorClass::Usage, text).hint(format!("check `{}`", declared.provider)));
+        return Err(Error::new(ErrorClass::Usage, text)
+            .hint(format!("check the provider `{}` instead", declared.provider)));
     }
     let pinned = context.lock()?.map(|lock| lock.pins.sites).unwrap_or_default();
     Ok((name.clone(), declared.settings.clone(), existing_machines(blueprint, &pinned, name)))
 }
 
 #[async_trait]
-impl Candidate for Named {
-    async fn open(&self, cluster: &ClusterId) -> Result<Opened, Failure> {
+impl ProviderFactory for ProviderUnderTest {
+    async fn open(&self, cluster: &ClusterId) -> Result<ProviderInstance, Failure> {
         self.opened(cluster, &self.settings).await.map_err(refused)
     }
 
-    async fn open_unreachable(&self, cluster: &ClusterId) -> Option<Result<Opened, Failure>> {
+    async fn open_unreachable(&self, cluster: &ClusterId) -> Option<Result<ProviderInstance, Failure>> {
         if self.unreachable.is_empty() {
             return None;
         }
@@ -236,7 +249,7 @@ pub struct ProviderCheckOptions<'a> {
 /// The result of [`check_provider`].
 pub struct ProviderCheckResult {
     /// The result of each check. `None` if the user cancelled the suite.
-    pub outcomes: Option<Vec<Outcome>>,
+    pub outcomes: Option<Vec<CheckReport>>,
     /// Whether the suite's resources were deleted again.
     pub cleanup: Result<(), Error>,
 }
@@ -247,41 +260,43 @@ pub async fn check_provider(
     options: ProviderCheckOptions<'_>,
 ) -> Result<ProviderCheckResult, Error> {
     let is_validated = options.site.is_some();
-    let named = Named::of(options)?;
+    let candidate = ProviderUnderTest::new(options)?;
     if !is_validated {
-        let request = ValidationRequest { settings: named.settings.clone(), zones: named.zones() };
-        super::validation::check_arguments(&named.name, &named.site, &request)?;
+        let request = ValidationRequest { settings: candidate.settings.clone(), zones: candidate.zones() };
+        super::validation::check_arguments(&candidate.name, &candidate.site, &request)?;
     }
-    let ground = Ground {
-        site: named.site.clone(),
+    let environment = SuiteConfig {
+        site: candidate.site.clone(),
         clusters: [cluster_id()?, cluster_id()?],
-        nodes: named.nodes(),
-        zones: named.zones(),
+        nodes: candidate.nodes(),
+        zones: candidate.zones(),
         image: None,
-        patience: PATIENCE,
+        timeout: CHECK_TIMEOUT,
     };
-    // Whether it is there at all comes before any question.
-    let opened = named.opened(&ground.clusters[0], &named.settings).await;
-    let ground = named.learn(ground, &opened.map_err(|error| error.into_error(""))?).await?;
-    frontend.confirm(Confirmation::CheckProvider(&named.name))?;
-    let suite = Suite::new(&named, &ground);
-    let mut report = |outcome: &Outcome| frontend.report(Report::ProviderCheck(outcome));
+    // Fail on a missing provider before asking for confirmation.
+    let opened = candidate.opened(&environment.clusters[0], &candidate.settings).await;
+    let environment =
+        candidate.complete_environment(environment, &opened.map_err(|error| error.into_error(""))?).await?;
+    frontend.confirm(Confirmation::CheckProvider(&candidate.name))?;
+    let suite = Suite::new(&candidate, &environment);
+    let mut report = |outcome: &CheckReport| frontend.report(Report::ProviderCheck(outcome));
     let cancel = frontend.cancellation();
     let outcomes = tokio::select! {
         outcomes = suite.run(&mut report) => Some(outcomes),
         () = cancel.wait() => None,
     };
-    let cleanup = unless_forced(&cancel, suite.sweep()).await?.map_err(left_over);
+    let cleanup = unless_forced(&cancel, suite.cleanup()).await?.map_err(cleanup_error);
     Ok(ProviderCheckResult { outcomes, cleanup })
 }
 
-fn left_over(text: String) -> Error {
-    Error::new(ErrorClass::Partial, text).hint("remove it by hand; it carries the label `castrum-cluster`")
+fn cleanup_error(text: String) -> Error {
+    Error::new(ErrorClass::Partial, text)
+        .hint("delete the remaining resources manually; they have the label `castrum-cluster`")
 }
 
 fn cluster_id() -> Result<ClusterId, Error> {
     let mut bytes = [0; 6];
     let drawn = SystemRandom::new().fill(&mut bytes);
-    drawn.map_err(|_| Error::new(ErrorClass::Other, "there is no chance to draw a cluster's id from"))?;
+    drawn.map_err(|_| Error::new(ErrorClass::Other, "failed to generate a random cluster ID"))?;
     Ok(ClusterId::from_bytes(bytes))
 }

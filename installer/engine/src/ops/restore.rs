@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourceKind, Timestamp};
-use castrum_planner::backup::{Backup, RestoreRefusal, all_are_lost, given_up, lost_members, may_restore};
+use castrum_planner::backup::{
+    Backup, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
+};
 use castrum_planner::change::Change;
 use castrum_planner::lock::{Lock, PendingRestore, StateChange};
 use castrum_planner::plan::Action;
@@ -24,9 +26,9 @@ use super::context::Context;
 use super::error::{Error, ErrorClass};
 use super::frontend::{Confirmation, Frontend};
 use super::operation::Operation;
-use super::preview::{PlanReport, Preview, preview_by};
-use super::safeguards::{preflight, refuse_breaches, refuse_forbidden, refuse_without_keyring};
-use crate::backup::{BackupError, Shelf, authenticate};
+use super::preview::{PlanReport, Preview, preview_with};
+use super::safeguards::{preflight, refuse_forbidden, refuse_violations, refuse_without_keyring};
+use crate::backup::{BackupError, BackupStore, authenticate};
 use crate::reconcile::Engine;
 use crate::text::utc;
 
@@ -40,18 +42,18 @@ pub struct RestoreOptions {
     pub from_cluster: Option<String>,
 }
 
-/// What is about to be restored.
+/// The effects of a restore, for the confirmation prompt.
 #[derive(Debug, Clone, Default)]
 pub struct RestorePreview<'a> {
     /// The backups.
     pub backups: Vec<&'a Backup>,
-    /// What has a membership: one master founds it from its backup.
-    pub founded: BTreeSet<ComponentName>,
+    /// The components with a membership. One master bootstraps each of them from its backup.
+    pub bootstrapped: BTreeSet<ComponentName>,
     /// The masters.
     pub masters: BTreeSet<NodeName>,
-    /// Those of them whose machine is gone.
+    /// The masters whose machine no longer exists.
     pub lost: BTreeSet<NodeName>,
-    /// Nodes that are not declared any more, and whose machines go with it.
+    /// Nodes that are no longer declared. The restore also deletes their machines.
     pub removed: BTreeSet<String>,
 }
 
@@ -65,26 +67,32 @@ pub async fn restore(
     let operation = Operation::begin(context, frontend, "restore")?;
     let pinned = context.existing_lock()?;
     let found = find_all(options, context)?;
-    // Whose machine is not seen now is left out for good.
-    let preview = preview_by(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
+    // Observe thoroughly, because a master whose machine is not observed now is permanently removed from the
+    // membership.
+    let preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
     let mut lock = pinned.clone();
-    make_room(frontend, &mut lock, &found, &given_up(&preview.desired, &preview.observed));
+    end_superseded_restores(
+        frontend,
+        &mut lock,
+        &found,
+        &abandoned_restores(&preview.desired, &preview.observed),
+    );
     let from = from_cluster(options)?;
-    for (about, _) in &found {
-        may_restore(about, &preview.desired, &lock.pins, from.as_ref())
+    for (metadata, _) in &found {
+        check_restorable(metadata, &preview.desired, &lock.pins, from.as_ref())
             .map_err(|refusal| refused(&refusal))?;
     }
-    let (under_way, new): (Vec<_>, Vec<_>) =
-        found.into_iter().partition(|(about, _)| lock.state.restores().contains_key(&about.component));
-    for (about, elsewhere) in under_way {
-        frontend.note(&format!("the restore of {} has begun, and goes on\n", about.component));
-        take_in(context, &about, elsewhere)?;
+    let (in_progress, new): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|(metadata, _)| lock.state.restores().contains_key(&metadata.component));
+    for (metadata, external_file) in in_progress {
+        frontend.note(&format!("resuming the restore of {}\n", metadata.component));
+        import_backup(context, &metadata, external_file)?;
     }
     preview.masters(Some(&lock))?;
     refuse_other_masters(&preview)?;
-    preview.refuse_other_machines("restore")?;
-    let restoration = Restoration::of(&new, &lock, &preview)?;
-    let (preview, beside) = restoration.prove(context, &pinned, preview)?;
+    preview.refuse_machine_replacements("restore")?;
+    let restore_plan = RestorePlan::new(&new, &lock, &preview)?;
+    let (preview, side_effects) = restore_plan.check_safety(context, &pinned, preview)?;
     context.refuse_fixed_settings(Some(&lock), &preview)?;
     preflight(&preview).await?;
     refuse_without_keyring(context, &preview.observed)?;
@@ -92,96 +100,107 @@ pub async fn restore(
     let approved = !new.is_empty();
     if approved {
         let effects = RestorePreview {
-            backups: new.iter().map(|(about, _)| about).collect(),
-            founded: restoration.founded.clone(),
+            backups: new.iter().map(|(metadata, _)| metadata).collect(),
+            bootstrapped: restore_plan.bootstrapped.clone(),
             masters: lock.state.masters().clone(),
-            lost: restoration.lost.clone(),
-            removed: beside.removed,
+            lost: restore_plan.lost.clone(),
+            removed: side_effects.removed,
         };
         frontend.confirm(Confirmation::Restore {
             cluster: &lock.pins.cluster_name,
             preview: &effects,
-            changes: &beside.changes,
+            changes: &side_effects.changes,
         })?;
     }
-    restoration.begin(context, new)?;
+    restore_plan.begin(context, new)?;
     drop(preview);
     converge(&operation, Request { approved, ..Request::default() }).await
 }
 
-/// A restore that cannot go on any more, or is to be another one by now, makes room for the next.
-fn make_room(frontend: &dyn Frontend, lock: &mut Lock, found: &[Found], given_up: &BTreeSet<ComponentName>) {
-    for (component, begun) in lock.state.restores().clone() {
-        let other = found.iter().any(|(next, _)| next.component == component && next.name != begun.backup);
+/// Ends pending restores that cannot continue or that a different backup supersedes.
+fn end_superseded_restores(
+    frontend: &dyn Frontend,
+    lock: &mut Lock,
+    found: &[LocatedBackup],
+    abandoned: &BTreeSet<ComponentName>,
+) {
+    for (component, pending) in lock.state.restores().clone() {
+        let other = found.iter().any(|(next, _)| next.component == component && next.name != pending.backup);
         if other {
             frontend.note(&format!(
-                "the restore of {component} from `{}` has begun, and ends here\n",
-                begun.backup
+                "abandoning the unfinished restore of {component} from `{}`\n",
+                pending.backup
             ));
         }
-        if other || given_up.contains(&component) {
-            lock.state.apply(StateChange::EndRestore { component, id: begun.id });
+        if other || abandoned.contains(&component) {
+            lock.state.apply(StateChange::EndRestore { component, id: pending.id });
         }
     }
 }
 
-/// Masters that there are under other names would be members of what there was, beside those that found it anew.
+/// Refuses if undeclared masters exist, because they would keep running the old membership next to the
+/// restored one.
 fn refuse_other_masters(preview: &Preview) -> Result<(), Error> {
-    if preview.desired.as_seen(&preview.observed).nodes.len() <= preview.desired.nodes.len() {
+    if preview.desired.adjusted_to(&preview.observed).nodes.len() <= preview.desired.nodes.len() {
         return Ok(());
     }
-    let text = "the blueprint declares other masters than those that there are";
-    Err(Error::new(ErrorClass::Refused, text).hint("`castrum apply` that first, or take it back"))
+    let text = "the masters in the blueprint differ from the existing masters";
+    Err(Error::new(ErrorClass::Refused, text)
+        .hint("run `castrum apply` first, or revert the blueprint change"))
 }
 
-/// A backup, and its sealed file where that is not the one that nodes are given anyway.
-type Found = (Backup, Option<File>);
+/// A backup's metadata, and its file if that is outside the project's backup store.
+type LocatedBackup = (Backup, Option<File>);
 
-/// Every run that goes on with a restore reads the backup from where the project keeps its own.
-fn take_in(context: &Context, about: &Backup, elsewhere: Option<File>) -> Result<(), Error> {
-    match elsewhere {
-        Some(file) => Ok(Shelf::of(&context.project, None).adopt(about, file)?),
+/// Copies an external backup into the project's backup store, where later runs that resume the restore read
+/// it.
+fn import_backup(context: &Context, metadata: &Backup, external_file: Option<File>) -> Result<(), Error> {
+    match external_file {
+        Some(file) => Ok(BackupStore::for_project(&context.project, None).import(metadata, file)?),
         None => Ok(()),
     }
 }
 
-/// The backups, each of another component.
-fn find_all(options: &RestoreOptions, context: &Context) -> Result<Vec<Found>, Error> {
+/// Locates the requested backups. Fails if two belong to the same component.
+fn find_all(options: &RestoreOptions, context: &Context) -> Result<Vec<LocatedBackup>, Error> {
     if options.from.is_some() && options.backups.iter().all(|backup| is_path(backup)) {
         let text = "`--from` has no effect, because every backup is given as the path of a file";
         return Err(
             Error::new(ErrorClass::Usage, text).hint("remove `--from`, or give the names of the backups")
         );
     }
-    let mut found: Vec<Found> = Vec::new();
+    let mut found: Vec<LocatedBackup> = Vec::new();
     for backup in &options.backups {
-        let (about, file) = find(backup, options, context)?;
-        if let Some((other, _)) = found.iter().find(|(other, _)| other.component == about.component) {
-            let text = format!("`{}` and `{}` are both of {}", other.name, about.name, about.component);
-            return Err(Error::new(ErrorClass::Usage, text).hint("name one backup of each component"));
+        let (metadata, file) = find(backup, options, context)?;
+        if let Some((other, _)) = found.iter().find(|(other, _)| other.component == metadata.component) {
+            let text = format!(
+                "`{}` and `{}` are both backups of {}",
+                other.name, metadata.name, metadata.component
+            );
+            return Err(Error::new(ErrorClass::Usage, text).hint("pass at most one backup per component"));
         }
-        found.push((about, file));
+        found.push((metadata, file));
     }
     Ok(found)
 }
 
-/// The backup, once it was opened to its end, and its sealed file.
-fn find(backup: &Path, options: &RestoreOptions, context: &Context) -> Result<Found, Error> {
-    let (path, file) = named(backup, options, context)?;
-    let about = authenticate(&path, &file)?;
+/// Locates a backup and authenticates the whole file.
+fn find(backup: &Path, options: &RestoreOptions, context: &Context) -> Result<LocatedBackup, Error> {
+    let (path, file) = open_backup(backup, options, context)?;
+    let metadata = authenticate(&path, &file)?;
     let is_own = options.from.is_none() && !is_path(backup);
-    Ok((about, (!is_own).then_some(file)))
+    Ok((metadata, (!is_own).then_some(file)))
 }
 
-/// A name on a shelf, or the path of a file.
-fn named(backup: &Path, options: &RestoreOptions, context: &Context) -> Result<(PathBuf, File), Error> {
+/// Opens a backup given by its name in a store or by its file path.
+fn open_backup(backup: &Path, options: &RestoreOptions, context: &Context) -> Result<(PathBuf, File), Error> {
     if is_path(backup) {
         let path = backup.to_owned();
         let file = File::open(&path).map_err(|source| BackupError::File { path: path.clone(), source })?;
         return Ok((path, file));
     }
-    let shelf = Shelf::of(&context.project, options.from.as_deref());
-    Ok(shelf.open(&backup.to_string_lossy())?)
+    let store = BackupStore::for_project(&context.project, options.from.as_deref());
+    Ok(store.open(&backup.to_string_lossy())?)
 }
 
 fn is_path(backup: &Path) -> bool {
@@ -191,72 +210,82 @@ fn is_path(backup: &Path) -> bool {
 fn from_cluster(options: &RestoreOptions) -> Result<Option<ClusterId>, Error> {
     let id = options.from_cluster.as_deref().map(str::parse);
     id.transpose().map_err(|error| {
-        Error::of(ErrorClass::Usage, &error).hint("`castrum backup list -o json` shows the ids")
+        Error::from_error(ErrorClass::Usage, &error)
+            .hint("`castrum backup list -o json` shows the cluster IDs")
     })
 }
 
 fn refused(refusal: &RestoreRefusal) -> Error {
-    let err = Error::of(ErrorClass::Refused, refusal);
+    let err = Error::from_error(ErrorClass::Refused, refusal);
     match refusal {
         RestoreRefusal::OtherCluster { found, .. } => {
-            err.hint(format!("if that is what you want, give `--from-cluster {found}`"))
+            err.hint(format!("to restore it anyway, pass `--from-cluster {found}`"))
         }
-        RestoreRefusal::Newer { .. } => err.hint("bring the cluster to that version first"),
-        RestoreRefusal::TooFew { component, .. } => err
-            .hint(format!("name a backup of {component} as well: both are then restored on the masters that are there"))
-            .hint("without one, remove the masters that are left at their place: where none is left, all are made anew"),
-        RestoreRefusal::Unwritten { .. } => err
-            .hint("bring its machine back; or remove those of all masters at their place: where none is left, all are made anew"),
-        RestoreRefusal::Leaving { node, .. } => err.hint(format!(
-            "declare {node} until the restore is over; or `castrum apply` first, which takes it out of the members"
+        RestoreRefusal::Newer { .. } => err.hint("upgrade the cluster to that version first"),
+        RestoreRefusal::NoQuorum { component, .. } => err
+            .hint(format!(
+                "also pass a backup of {component}; both are then restored on the remaining masters"
+            ))
+            .hint(
+                "if you have no such backup, delete the remaining masters at their provider; the restore \
+                 then re-creates all masters",
+            ),
+        RestoreRefusal::NoMemberList { .. } => err.hint(
+            "bring that machine back, or delete the machines of all masters at their provider; the \
+                 restore then re-creates all masters",
+        ),
+        RestoreRefusal::UndeclaredMember { node, .. } => err.hint(format!(
+            "keep {node} in the blueprint until the restore is complete, or run `castrum apply` first to \
+             remove it from the membership"
         )),
-        RestoreRefusal::Blind { .. } => err.hint("run it again when the place answers"),
-        RestoreRefusal::Unknown { .. } => err.hint("use the stack that the backup was taken with"),
+        RestoreRefusal::UnobservedSite { .. } => err.hint("run the command again when the site is reachable"),
+        RestoreRefusal::Unsupported { .. } => err.hint("use the stack that the backup was taken with"),
     }
 }
 
-/// What the blueprint leads to beside a restore.
-struct Beside {
-    /// Nodes that are not declared any more: their machines go.
+/// Other changes from the blueprint that are applied together with a restore.
+struct SideEffects {
+    /// Nodes that are no longer declared. Their machines are deleted.
     removed: BTreeSet<String>,
-    /// What is otherwise than it was applied.
+    /// Pending component changes.
     changes: Vec<Change>,
 }
 
-/// What a restore is about to do.
-struct Restoration {
-    /// What has a membership: it is founded from its backup.
-    founded: BTreeSet<ComponentName>,
-    /// The masters whose machine is gone.
+/// The state changes that a restore will make.
+struct RestorePlan {
+    /// The components with a membership, which are bootstrapped from their backup.
+    bootstrapped: BTreeSet<ComponentName>,
+    /// The masters whose machine no longer exists.
     lost: BTreeSet<NodeName>,
-    /// Whether those are all.
+    /// Whether all masters are lost.
     all_lost: bool,
     restores: Vec<(ComponentName, PendingRestore)>,
 }
 
-impl Restoration {
-    fn of(new: &[Found], lock: &Lock, seen: &Preview) -> Result<Self, Error> {
-        let (desired, observed) = (&seen.desired, &seen.observed);
-        let components = new.iter().map(|(about, _)| about.component.clone()).collect();
-        // One that has begun may have made some masters, and not all yet.
+impl RestorePlan {
+    fn new(new: &[LocatedBackup], lock: &Lock, preview: &Preview) -> Result<Self, Error> {
+        let (desired, observed) = (&preview.desired, &preview.observed);
+        let components = new.iter().map(|(metadata, _)| metadata.component.clone()).collect();
+        // A restore in progress may have re-created only some masters, so look for lost masters only at the
+        // start.
         let begins = lock.state.restores().is_empty() && !new.is_empty();
         let refuse = |refusal| refused(&refusal);
-        let all_lost = begins && all_are_lost(desired, observed).map_err(refuse)?;
+        let all_lost = begins && all_masters_lost(desired, observed).map_err(refuse)?;
         let lost = match (begins, all_lost) {
             (false, _) => BTreeSet::new(),
             (_, true) => lock.state.masters().clone(),
             (_, false) => lost_members(&components, desired, observed).map_err(refuse)?,
         };
-        let restores = new.iter().map(|(about, _)| {
-            let snapshot = Blob { digest: about.sha256.clone(), size: about.size };
+        let restores = new.iter().map(|(metadata, _)| {
+            let snapshot = Blob { digest: metadata.sha256.clone(), size: metadata.size };
             let restore =
-                PendingRestore { id: new_id(seen.clock.now())?, backup: about.name.clone(), snapshot };
-            Ok((about.component.clone(), restore))
+                PendingRestore { id: new_id(preview.clock.now())?, backup: metadata.name.clone(), snapshot };
+            Ok((metadata.component.clone(), restore))
         });
         let restores = restores.collect::<Result<_, Error>>()?;
         let renderer = &desired.renderer;
-        let founded = renderer.names().filter(|name| renderer.has_membership(name)).cloned().collect();
-        Ok(Self { founded, lost, all_lost, restores })
+        let bootstrapped = renderer.names().filter(|name| renderer.has_membership(name)).cloned().collect();
+        Ok(Self { bootstrapped, lost, all_lost, restores })
     }
 
     /// The state changes that begin the restores.
@@ -264,44 +293,50 @@ impl Restoration {
         let restores = self.restores.iter().map(|(component, restore)| StateChange::BeginRestore {
             component: component.clone(),
             restore: restore.clone(),
-            bootstrap: self.founded.contains(component),
+            bootstrap: self.bootstrapped.contains(component),
             lost: self.lost.clone(),
         });
         self.all_lost.then_some(StateChange::BeginEpoch).into_iter().chain(restores)
     }
 
-    /// The cluster as the restore is to find it. Refuses what would take down more than that does: all that differs on a node comes
-    /// to it together. With that, what comes beside.
-    fn prove(&self, context: &Context, lock: &Lock, mut seen: Preview) -> Result<(Preview, Beside), Error> {
-        self.changes().for_each(|change| seen.desired.apply(change));
-        let PlanReport { forecast, changes, proof, .. } = seen.plan(context, Some(lock))?;
+    /// Runs the safety checks on the cluster with the restore applied. They cover all pending changes,
+    /// because a node receives those in the same manifest. Returns the updated preview and the side effects.
+    fn check_safety(
+        &self,
+        context: &Context,
+        lock: &Lock,
+        mut preview: Preview,
+    ) -> Result<(Preview, SideEffects), Error> {
+        self.changes().for_each(|change| preview.desired.apply(change));
+        let PlanReport { forecast, changes, disruption, .. } = preview.plan(context, Some(lock))?;
         refuse_forbidden(&changes)?;
-        refuse_breaches(&proof)
-            .map_err(|err| err.hint("`castrum apply` first what the blueprint says, or take it back"))?;
+        refuse_violations(&disruption).map_err(|err| {
+            err.hint("run `castrum apply` first to apply the pending blueprint changes, or revert them")
+        })?;
         let removed =
             forecast.rounds.iter().flat_map(|round| &round.steps).filter_map(|step| match &step.action {
                 Action::Remove { path } if path.kind == ResourceKind::Machine => Some(path),
                 _ => None,
             });
-        let undeclared = removed.filter(|path| !seen.desired.resources.contains_key(*path));
+        let undeclared = removed.filter(|path| !preview.desired.resources.contains_key(*path));
         let removed = undeclared.map(|path| path.name.clone()).collect();
-        Ok((seen, Beside { removed, changes }))
+        Ok((preview, SideEffects { removed, changes }))
     }
 
-    /// From here on the restores are begun, and every run goes on with them.
-    fn begin(&self, context: &Context, backups: Vec<Found>) -> Result<(), Error> {
-        for (about, elsewhere) in backups {
-            take_in(context, &about, elsewhere)?;
+    /// Records the restores in the lock file. Every later run continues them.
+    fn begin(&self, context: &Context, backups: Vec<LocatedBackup>) -> Result<(), Error> {
+        for (metadata, external_file) in backups {
+            import_backup(context, &metadata, external_file)?;
         }
         Ok(context.project.update_lock(|lock| self.changes().for_each(|change| lock.state.apply(change)))?)
     }
 }
 
-/// The time, for people, and some chance, so that no two are the same. It is part of names on nodes.
+/// Generates a restore ID: a readable timestamp and a random suffix. Nodes use the ID in names.
 fn new_id(now: Timestamp) -> Result<String, Error> {
-    let mut chance = [0; 4];
-    let drawn = SystemRandom::new().fill(&mut chance);
-    drawn.map_err(|_| Error::new(ErrorClass::Other, "the system gives no random numbers"))?;
+    let mut random = [0; 4];
+    let drawn = SystemRandom::new().fill(&mut random);
+    drawn.map_err(|_| Error::new(ErrorClass::Other, "failed to generate random bytes"))?;
     let at: String = utc(now).chars().filter(char::is_ascii_alphanumeric).collect();
-    Ok(format!("{at}-{:08x}", u32::from_be_bytes(chance)))
+    Ok(format!("{at}-{:08x}", u32::from_be_bytes(random)))
 }

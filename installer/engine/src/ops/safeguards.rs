@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use castrum_config::stack::{Class, Undo};
+use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{NodeName, ResourceKind, SiteName};
-use castrum_planner::backup::all_are_lost;
+use castrum_planner::backup::all_masters_lost;
 use castrum_planner::change::{Change, Difference, ShrunkVolume, shrunk_volume};
 use castrum_planner::lock::Lock;
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep};
-use castrum_planner::safety::Proof;
+use castrum_planner::safety::DisruptionReport;
 
 use super::context::Context;
 use super::environment::clock;
@@ -19,7 +19,7 @@ use super::frontend::Frontend;
 use super::preview::Preview;
 use crate::keyring::storage_of;
 use crate::reconcile::{Sites, identity_mismatch};
-use crate::text::{breach_sentence, difference_sentence};
+use crate::text::{difference_sentence, violation_sentence};
 
 /// The site setting that selects the machine image.
 const IMAGE: &str = "image";
@@ -40,7 +40,7 @@ pub(super) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &L
         )
         .hint("use the credentials, region or host that the cluster was created with")
         .hint("to move the cluster, declare a second site and move the groups there")
-        .hint(format!("if the pinned site is gone for good, remove it from the blueprint and run `castrum forget {site}`")));
+        .hint(format!("if the pinned site no longer exists, remove it from the blueprint and run `castrum forget {site}`")));
     }
     sites.require_identity(site, pinned);
     Ok(())
@@ -48,9 +48,10 @@ pub(super) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &L
 
 /// Pins the identity of each site that reports one and has none in the lock file yet.
 pub(super) async fn pin_identities(sites: &Sites, lock: &mut Lock) -> Result<(), Error> {
-    let abilities = sites.abilities();
+    let capabilities = sites.capabilities();
     for (name, site) in &mut lock.pins.sites {
-        if site.identity.is_none() && abilities.get(name).is_some_and(|abilities| abilities.identity) {
+        if site.identity.is_none() && capabilities.get(name).is_some_and(|capabilities| capabilities.identity)
+        {
             site.identity = Some(read_identity(sites, name).await?);
         }
     }
@@ -65,7 +66,7 @@ async fn read_identity(sites: &Sites, site: &SiteName) -> Result<String, Error> 
         if let Some(identity) = observation.identity {
             return Ok(identity);
         }
-        reason = observation.blind.pop().map(|blind| blind.reason);
+        reason = observation.unobserved.pop().map(|unobserved| unobserved.reason);
     }
     let reason = reason.unwrap_or_else(|| "the provider reported none".to_owned());
     Err(Error::new(
@@ -125,110 +126,118 @@ impl Context {
 }
 
 impl Preview {
-    /// The masters to pin in the lock file; refused where the cluster has others, which cannot become these.
+    /// Returns the masters to pin in the lock file. Fails if the existing masters cannot be changed into the
+    /// declared ones.
     pub(super) fn masters(&self, lock: Option<&Lock>) -> Result<BTreeSet<NodeName>, Error> {
         let pinned = lock.map(|lock| lock.state.masters().clone()).unwrap_or_default();
         masters_to_pin(&pinned, &self.desired, &self.observed).map_err(|error| {
-            let remedy = error.remedy();
-            Error::of(ErrorClass::Refused, &error).hint(remedy)
+            let hint = error.hint();
+            Error::from_error(ErrorClass::Refused, &error).hint(hint)
         })
     }
 
-    /// Beside what is left of a platform whose masters are all lost, new ones would begin with nothing.
+    /// Refuses if all masters of a bootstrapped cluster are lost, because new masters would start with no
+    /// data.
     pub(super) fn refuse_without_masters(&self, lock: Option<&Lock>) -> Result<(), Error> {
-        let founded = lock.is_some_and(|lock| !lock.state.bootstrap_nodes().is_empty());
-        let desired = self.desired.as_seen(&self.observed);
-        if !founded || all_are_lost(&desired, &self.observed) != Ok(true) {
+        let bootstrapped = lock.is_some_and(|lock| !lock.state.bootstrap_nodes().is_empty());
+        let desired = self.desired.adjusted_to(&self.observed);
+        if !bootstrapped || all_masters_lost(&desired, &self.observed) != Ok(true) {
             return Ok(());
         }
-        let text = "all masters are gone, and with them what the quorum store held";
+        let text = "all masters are lost, and with them the data of the quorum store";
         Err(Error::new(ErrorClass::Refused, text)
-            .hint("`castrum restore` makes new ones with what a backup holds; `castrum backup list` shows those that there are")
-            .hint("a cluster without it begins with `castrum destroy`"))
+            .hint(
+                "run `castrum restore` to create new masters from a backup; `castrum backup list` shows \
+                 the available backups",
+            )
+            .hint("to start over without the data, run `castrum destroy` first"))
     }
 
-    /// Refuses to replace machines beside something else that somebody said yes to.
-    pub(super) fn refuse_other_machines(&self, verb: &str) -> Result<(), Error> {
-        let Some(change) = self.machines.iter().find(|change| change.class == Class::Recreate) else {
+    /// Refuses pending machine replacements, which the user's approval of the command `verb` does not cover.
+    pub(super) fn refuse_machine_replacements(&self, verb: &str) -> Result<(), Error> {
+        let Some(change) = self.machines.iter().find(|change| change.class == ChangeClass::Recreate) else {
             return Ok(());
         };
         let text =
-            format!("the blueprint declares machines of {} that would have to be made anew", change.group);
+            format!("a pending blueprint change would re-create the machines of group {}", change.group);
         Err(Error::new(ErrorClass::Refused, text).hint(format!(
-            "`castrum apply` that first, or take it back: `castrum {verb}` replaces no machines beside"
+            "run `castrum apply` first, or revert the change; `castrum {verb}` does not replace machines"
         )))
     }
 
-    /// Refuses to make or remove machines beside something else that somebody said yes to.
-    pub(super) fn refuse_more_or_fewer(&self, verb: &str) -> Result<(), Error> {
+    /// Refuses pending machine creations and deletions, which the user's approval of the command `verb` does
+    /// not cover.
+    pub(super) fn refuse_scaling(&self, verb: &str) -> Result<(), Error> {
         let forecast = self.forecast()?;
         let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
         let mut machines = steps.filter_map(|step| match &step.action {
-            Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("made", path)),
-            Action::Remove { path } => Some(("removed", path)),
+            Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("created", path)),
+            Action::Remove { path } => Some(("deleted", path)),
             _ => None,
         });
-        let Some((what, path)) = machines.find(|(_, path)| path.kind == ResourceKind::Machine) else {
+        let Some((action, path)) = machines.find(|(_, path)| path.kind == ResourceKind::Machine) else {
             return Ok(());
         };
-        let text = format!("the machine of {} is to be {what} first, by what the blueprint says", path.name);
+        let text = format!("the blueprint requires the machine of {} to be {action} first", path.name);
         Err(Error::new(ErrorClass::Refused, text).hint(format!(
-            "`castrum apply` that, or take it back: `castrum {verb}` makes and removes none beside"
+            "run `castrum apply` first, or revert the change; `castrum {verb}` does not create or delete machines"
         )))
     }
 }
 
-/// Refuses what must not be done, before anything is.
+/// Refuses forbidden changes before anything is applied.
 pub(super) fn refuse_forbidden(changes: &[Change]) -> Result<(), Error> {
     let mut refusal: Option<Error> = None;
     for change in changes {
         for difference in change.forbidden() {
             let line = format!("`{}`: {}", change.component, difference_sentence(difference));
-            let refusal =
-                refusal.get_or_insert_with(|| Error::new(ErrorClass::Refused, "a change is refused"));
+            let refusal = refusal.get_or_insert_with(|| {
+                Error::new(ErrorClass::Refused, "the plan contains a forbidden change")
+            });
             refusal.causes.push(line);
-            refusal.hints.extend(difference.remedy.clone());
+            refusal.hints.extend(difference.hint.clone());
         }
     }
     refusal.map_or(Ok(()), Err)
 }
 
-/// Refuses a plan in some moment of which something would not hold that could be kept.
-pub(super) fn refuse_breaches(proof: &Proof) -> Result<(), Error> {
-    if proof.holds() {
+/// Refuses a plan that would cause an avoidable disruption at any point.
+pub(super) fn refuse_violations(report: &DisruptionReport) -> Result<(), Error> {
+    if report.is_safe() {
         return Ok(());
     }
-    let text = "the plan is refused: while it is carried out, something would not hold that could be kept";
+    let text = "the plan is refused because it would cause an avoidable disruption";
     let mut refusal = Error::new(ErrorClass::Refused, text);
-    for breach in &proof.breaches {
-        refusal.causes.push(breach_sentence(breach));
-        refusal.hints.push(breach.remedy.clone());
+    for violation in &report.violations {
+        refusal.causes.push(violation_sentence(violation));
+        refusal.hints.push(violation.hint.clone());
     }
     Err(refusal)
 }
 
-/// Refuses what came to light after somebody said yes, and has no way back. `told` is what they were told.
-pub(super) fn refuse_untold(told: &[Change], changes: &[Change]) -> Result<(), Error> {
-    let is_told = |change: &Change, difference: &Difference| {
-        let known = told.iter().find(|known| known.component == change.component);
+/// Refuses irreversible changes that were discovered only after the user approved the plan. `approved` holds
+/// the changes that the user saw.
+pub(super) fn refuse_unapproved_irreversible(approved: &[Change], changes: &[Change]) -> Result<(), Error> {
+    let is_approved = |change: &Change, difference: &Difference| {
+        let known = approved.iter().find(|known| known.component == change.component);
         known.is_some_and(|known| known.differences.contains(difference))
     };
     let mut refusal: Option<Error> = None;
     for change in changes {
         let name = &change.component;
-        let for_good = change.differences.iter().filter(|one| one.undo == Undo::Irreversible);
-        for difference in for_good.filter(|difference| !is_told(change, difference)) {
-            let text =
-                "nothing was changed: there would be no way back, which was not known when it was asked for";
+        let irreversible =
+            change.differences.iter().filter(|one| one.reversibility == Reversibility::Irreversible);
+        for difference in irreversible.filter(|difference| !is_approved(change, difference)) {
+            let text = "found an irreversible change that was not in the approved plan; nothing was changed";
             let refusal = refusal.get_or_insert_with(|| Error::new(ErrorClass::Refused, text));
             refusal.causes.push(format!("`{name}`: {}", difference_sentence(difference)));
-            refusal.hints.push(format!("`castrum upgrade {name}` shows it first, and backs up what can be"));
+            refusal.hints.push(format!("run `castrum upgrade {name}`, which shows the change first and creates a backup where possible"));
         }
     }
     refusal.map_or(Ok(()), Err)
 }
 
-/// A new keyring would open none of the machines that are there already.
+/// Refuses if machines exist but the keyring is missing, because they would not trust a new keyring.
 pub(super) fn refuse_without_keyring(context: &Context, observed: &Observed) -> Result<(), Error> {
     match without_keyring(context, observed)? {
         Some((text, hint)) => Err(Error::new(ErrorClass::Refused, text).hint(hint)),
@@ -249,21 +258,21 @@ pub fn warn_without_keyring(
 }
 
 fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(String, String)>, Error> {
-    if context.has_keyring()? || !observed.resources.values().any(|seen| seen.machine.is_some()) {
+    if context.has_keyring()? || !observed.resources.values().any(|resource| resource.machine.is_some()) {
         return Ok(None);
     }
     let keyring = storage_of(&context.project)?;
     let path = keyring.path();
-    let text = format!("the cluster has machines, and its keyring `{}` is not there", path.display());
+    let text = format!("the cluster has machines, but its keyring `{}` is missing", path.display());
     let blueprint = context.project.blueprint_path().display();
-    Ok(Some((text, format!("put the keyring back, or make a new one with `castrum recover {blueprint}`"))))
+    Ok(Some((text, format!("restore the keyring, or create a new one with `castrum recover {blueprint}`"))))
 }
 
 /// Refuses to continue if a provider's preflight check fails.
 pub(super) async fn preflight(preview: &Preview) -> Result<(), Error> {
     let failures = preview.site_preflight().await;
-    let mut lines = failures.iter().map(|failure| format!("site `{}`: {}", failure.site, failure.said));
+    let mut lines = failures.iter().map(|failure| format!("site `{}`: {}", failure.site, failure.message));
     let Some(first) = lines.next() else { return Ok(()) };
     let error = Error { causes: lines.collect(), ..Error::new(ErrorClass::Preflight, first) };
-    Err(error.with_hints(failures.into_iter().filter_map(|failure| failure.remedy)))
+    Err(error.with_hints(failures.into_iter().filter_map(|failure| failure.hint)))
 }

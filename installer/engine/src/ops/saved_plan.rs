@@ -40,7 +40,8 @@ impl SavedPlan {
             digest: plan_digest(&context.project, &plan.forecast)?,
             retry,
         };
-        let text = serde_json::to_vec_pretty(&saved).map_err(|error| Error::of(ErrorClass::Other, &error))?;
+        let text = serde_json::to_vec_pretty(&saved)
+            .map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
         write_file(path, &text, 0o600)
     }
 
@@ -54,7 +55,7 @@ impl SavedPlan {
         if !is_json {
             return Ok(None);
         }
-        let text = std::fs::read(file).map_err(|error| Error::of(ErrorClass::Other, &error))?;
+        let text = std::fs::read(file).map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
         let saved = serde_json::from_slice::<Self>(&text).ok();
         Ok(saved.filter(|saved| saved.kind == KIND && saved.format_version == 1))
     }
@@ -71,6 +72,6 @@ pub(super) fn plan_digest(project: &Project, forecast: &Forecast) -> Result<Dige
         .map(|steps| steps.iter().map(|step| &step.action).collect::<Vec<_>>())
         .collect();
     let all = serde_json::to_vec(&(blueprint, lock, steps))
-        .map_err(|error| Error::of(ErrorClass::Other, &error))?;
+        .map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
     Ok(Digest::of(&all))
 }

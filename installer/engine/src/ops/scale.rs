@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use castrum_config::document::read;
 use castrum_config::document::scale::{ScaleError, scaled};
-use castrum_model::membership::{Charter, MemberChange};
+use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{NodeName, Role};
-use castrum_planner::change::is_as_wanted;
+use castrum_planner::change::matches_desired_spec;
 use castrum_planner::lock::{Lock, NodeLifecycle, StateChange, declared_nodes};
 
 use super::apply::{ApplyResult, Edit, Request, converge};
@@ -30,9 +30,9 @@ impl Resize {
     pub fn new(context: &Context, counts: &BTreeMap<String, u32>) -> Result<Self, Error> {
         let path = context.project.blueprint_path();
         let before = read_blueprint(path)?;
-        let after =
-            scaled(&read(&path.display().to_string(), &before), counts).map_err(|error| unable(&error))?;
-        Ok(Self { context: Context::of(path, after.as_bytes())?, before, after })
+        let after = scaled(&read(&path.display().to_string(), &before), counts)
+            .map_err(|error| scale_error(&error))?;
+        Ok(Self { context: Context::from_bytes(path, after.as_bytes())?, before, after })
     }
 }
 
@@ -44,11 +44,11 @@ pub async fn scale(resize: &Resize, frontend: &dyn Frontend) -> Result<ApplyResu
     converge(&operation, Request { edit, ..Request::default() }).await
 }
 
-fn unable(error: &ScaleError) -> Error {
-    let err = Error::of(ErrorClass::Usage, error);
+fn scale_error(error: &ScaleError) -> Error {
+    let err = Error::from_error(ErrorClass::Usage, error);
     match error {
         ScaleError::NoGroup { hint, .. } => hint.iter().fold(err, |err, hint| err.hint(hint.clone())),
-        ScaleError::Listed { .. } => err.hint("add to `machines`, or take from it, in the blueprint"),
+        ScaleError::Listed { .. } => err.hint("add or remove entries under `machines` in the blueprint"),
     }
 }
 
@@ -76,23 +76,27 @@ pub async fn cancel_replacement(
     require_declared(context, &lock, node)?;
     let Preview { desired, observed, .. } = preview(context, frontend, Some(lock.clone())).await?;
     let machine = &desired.nodes[node].machine;
-    if let Some(blind) = observed.blind.iter().find(|blind| blind.site == machine.site) {
-        let text = format!("the machine of {node} cannot be seen: {}", blind.reason);
-        return Err(Error::new(ErrorClass::Infrastructure, text).hint("run it again once its place answers"));
+    if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| unobserved.site == machine.site) {
+        let text = format!("cannot observe the machine of {node}: {}", unobserved.reason);
+        return Err(Error::new(ErrorClass::Infrastructure, text)
+            .hint("run the command again when the site is reachable"));
     }
     let refused = |text: String, hint: &str| Err(Error::new(ErrorClass::Refused, text).hint(hint));
     if !observed.resources.contains_key(machine) {
-        let text = format!("the machine of {node} is gone already, or another is being made");
-        return refused(text, "`castrum apply` goes on with it");
+        let text = format!("the machine of {node} was already deleted, or its replacement is being created");
+        return refused(text, "run `castrum apply` to finish the replacement");
     }
     let pinned = lock.state.is_replaced(node);
     let started = matches!(lock.state.lifecycles().get(node), Some(NodeLifecycle::Replacing { .. }));
-    if started || (pinned && has_begun(&lock, desired.nodes[node].role, node)) {
-        return refused(format!("{node} has begun to leave"), "`castrum apply` goes on with its replacement");
+    if started || (pinned && is_leaving_membership(&lock, desired.nodes[node].role, node)) {
+        return refused(
+            format!("{node} is already being decommissioned"),
+            "run `castrum apply` to finish the replacement",
+        );
     }
-    if pinned && is_as_wanted(node, &desired, &observed) == Some(false) {
-        let text = format!("the machine of {node} was made otherwise than is declared and pinned by now");
-        return refused(text, "take the blueprint back, or `castrum rollback --images`");
+    if pinned && matches_desired_spec(node, &desired, &observed) == Some(false) {
+        let text = format!("the machine of {node} does not match the current blueprint and pinned image");
+        return refused(text, "revert the blueprint change, or run `castrum rollback --images`");
     }
     lock.state.apply(StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at });
     if pinned {
@@ -101,11 +105,11 @@ pub async fn cancel_replacement(
     Ok(pinned)
 }
 
-/// Whether a master is a member of something no more, or is being expelled.
-fn has_begun(lock: &Lock, role: Role, node: &NodeName) -> bool {
-    let leaves = |charter: &Charter| {
-        let expelled = charter.change.as_ref().filter(|change| change.what == MemberChange::Expel);
-        !charter.seats.contains_key(node) || expelled.is_some_and(|change| change.node == *node)
+/// Whether a master has been removed, or is being removed, from any component's membership.
+fn is_leaving_membership(lock: &Lock, role: Role, node: &NodeName) -> bool {
+    let leaves = |members: &MemberList| {
+        let removal = members.change.as_ref().filter(|change| change.kind == MemberChange::Remove);
+        !members.members.contains_key(node) || removal.is_some_and(|change| change.node == *node)
     };
     role == Role::Master && lock.state.members().values().any(leaves)
 }

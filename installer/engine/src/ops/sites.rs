@@ -8,34 +8,35 @@ use castrum_config::document::{Code, Problem};
 use castrum_config::overlaps::container_ranges;
 use castrum_model::names::{NodeName, ResourcePath, SiteName};
 use castrum_planner::desired::{conflicting_software, listening_ports};
-use castrum_planner::lock::{Lock, LockedSite, existing_machines, former_machines};
+use castrum_planner::lock::{Lock, LockedSite, existing_machines, undeclared_hosts};
 use castrum_provider::{Observation, Provider};
 use castrum_provider_sim::World;
 
 use super::context::Context;
 use super::environment::{mixes_environments, needs_real_time};
 use super::error::{Error, ErrorClass};
-use super::providers::{self, OpenError, Place};
+use super::providers::{self, OpenError, ProviderParams};
 use super::safeguards::verify_identity;
 use crate::reconcile::Sites;
 
 impl Context {
-    /// The places that anything of the cluster may be in. A place that cannot be had is an error, and never left out.
+    /// Opens every site that may contain resources of the cluster. A site that cannot be opened is an error
+    /// and is never skipped.
     pub(super) async fn sites(&self, lock: &Lock) -> Result<Sites, Error> {
         self.refuse_unknown(lock)?;
         let world = World::new(lock.pins.cluster_id.clone());
         let mut sites = Sites::default();
         for (name, site) in &self.blueprint.sites {
             if needs_real_time(self, &site.provider) {
-                let text = format!("sites.{name}: `{}` lives in real time", site.provider);
+                let text = format!("sites.{name}: provider `{}` cannot run in simulated time", site.provider);
                 return Err(Error::new(ErrorClass::InvalidBlueprint, text)
-                    .hint("a blueprint with a simulated site has no sites with executables"));
+                    .hint("a blueprint with a `sim` site cannot also use an external provider executable"));
             }
             let opened = self.open(name, site, lock, &world).await;
-            let provider = opened.map_err(|error| self.unopened(name, error))?;
+            let provider = opened.map_err(|error| self.open_error(name, error))?;
             sites.0.insert(name.clone(), Arc::clone(&provider));
             verify_identity(&mut sites, name, lock).await?;
-            self.refuse_other_place(name, site, &provider, lock).await?;
+            self.refuse_moved_site(name, site, &provider, lock).await?;
         }
         for (name, pinned) in lock.pins.former_sites(&self.blueprint) {
             sites.0.insert(name.clone(), self.open_former(name, pinned, lock, &world).await?);
@@ -44,7 +45,7 @@ impl Context {
         Ok(sites)
     }
 
-    /// The provider of a site that is declared no more.
+    /// Opens the provider of a site that is no longer declared.
     async fn open_former(
         &self,
         name: &SiteName,
@@ -54,14 +55,16 @@ impl Context {
     ) -> Result<Arc<dyn Provider>, Error> {
         if mixes_environments(self, &pinned.provider) {
             let provider = &pinned.provider;
-            let text = format!("the site `{name}`, which is declared no more, has the provider `{provider}`");
-            return Err(other_place(text, name).hint("simulated nodes and real ones are no one cluster"));
+            let text =
+                format!("the site `{name}`, which is no longer declared, uses the provider `{provider}`");
+            return Err(moved_site_error(text, name).hint("a cluster cannot mix simulated and real nodes"));
         }
         let opened = self.open(name, &as_declared(pinned), lock, world).await;
         opened.map_err(|error| {
-            let lead = format!("the site `{name}`, which is declared no more and may hold something still: ");
-            let remedy = format!("if it is gone for good, with all that was there: `castrum forget {name}`");
-            error.into_error(&lead).hint(remedy)
+            let prefix = format!("the site `{name}` is no longer declared but may still contain resources: ");
+            let hint =
+                format!("if the site and all its resources no longer exist, run `castrum forget {name}`");
+            error.into_error(&prefix).hint(hint)
         })
     }
 
@@ -74,17 +77,17 @@ impl Context {
     ) -> Result<Arc<dyn Provider>, OpenError> {
         let mut settings = site.settings.clone();
         if site.provider == providers::SIM {
-            // Each command is a process of its own, so the world has to be kept between them.
-            let kept = self.project.work_dir().join("world.json").display().to_string();
-            settings.entry("state".to_owned()).or_insert_with(|| kept.into());
+            // Each command is a separate process, so the simulated world is saved to a file.
+            let state_file = self.project.work_dir().join("world.json").display().to_string();
+            settings.entry("state".to_owned()).or_insert_with(|| state_file.into());
         }
         let path = |node: &NodeName| ResourcePath::machine(name, node);
-        let place = Place {
+        let params = ProviderParams {
             cluster: &lock.pins.cluster_id,
             site: name,
             settings: &settings,
             machines: existing_machines(&self.blueprint, &lock.pins.sites, name),
-            former: former_machines(&self.blueprint, &lock.pins.sites, name),
+            former: undeclared_hosts(&self.blueprint, &lock.pins.sites, name),
             known: lock
                 .pins
                 .sites
@@ -98,11 +101,12 @@ impl Context {
             container_ranges: container_ranges(&self.blueprint, &self.stack),
             world,
         };
-        Ok(providers::open(&site.provider, place).await?.provider)
+        Ok(providers::open(&site.provider, params).await?.provider)
     }
 
-    /// Why a site has no provider, at its place in the blueprint.
-    fn unopened(&self, site: &SiteName, error: OpenError) -> Error {
+    /// Converts an error from opening a site's provider. An unknown provider is reported at its position in
+    /// the blueprint.
+    fn open_error(&self, site: &SiteName, error: OpenError) -> Error {
         let OpenError::Missing(missing) = error else { return error.into_error(&format!("site `{site}`: ")) };
         let problem = Problem {
             keys: ["sites", site.as_str(), "provider"].map(str::to_owned).into(),
@@ -113,78 +117,91 @@ impl Context {
         self.invalid(&[problem])
     }
 
-    /// Refuses a site that is another place by now under the name that it had: what is in the former one would not be seen.
-    async fn refuse_other_place(
+    /// Refuses a site whose provider or settings now point to a different location, because its existing
+    /// resources would be orphaned.
+    async fn refuse_moved_site(
         &self,
         name: &SiteName,
         site: &Site,
         provider: &Arc<dyn Provider>,
         lock: &Lock,
     ) -> Result<(), Error> {
-        let Some(pinned) = lock.pins.sites.get(name).filter(|pinned| !pinned.is_as(site)) else {
+        let Some(pinned) = lock.pins.sites.get(name).filter(|pinned| !pinned.matches(site)) else {
             return Ok(());
         };
         if pinned.provider != site.provider {
             let text = format!(
-                "the site `{name}` has the provider `{}`, and was applied with `{}`: what is there would not be seen any more",
+                "the site `{name}` now uses the provider `{}` but was applied with `{}`, so its existing \
+                 resources would be orphaned",
                 site.provider, pinned.provider
             );
-            return Err(other_place(text, name));
+            return Err(moved_site_error(text, name));
         }
-        // Other settings of the same place are a change like any other.
-        let now = look(name, Arc::clone(provider)).await;
-        if !now.seen.is_empty() || !now.blind.is_empty() {
+        // Changed settings that still reach the same resources are an ordinary change.
+        let now = observe_provider(name, Arc::clone(provider)).await;
+        if !now.resources.is_empty() || !now.unobserved.is_empty() {
             return Ok(());
         }
         let world = World::new(lock.pins.cluster_id.clone());
         let former = self.open(name, &as_declared(pinned), lock, &world).await;
-        let former = look(name, former.map_err(|error| error.into_error(&format!("site `{name}`: ")))?).await;
-        if former.seen.is_empty() && former.blind.is_empty() {
+        let former =
+            observe_provider(name, former.map_err(|error| error.into_error(&format!("site `{name}`: ")))?)
+                .await;
+        if former.resources.is_empty() && former.unobserved.is_empty() {
             return Ok(());
         }
         let text = format!(
-            "nothing of the cluster is in the site `{name}` by the settings that it has now, and by those that were applied there may be"
+            "the new settings of the site `{name}` reach none of the cluster's resources, but resources \
+             may still exist under the previous settings"
         );
-        Err(other_place(text, name))
+        Err(moved_site_error(text, name))
     }
 
-    /// Refuses a site that only got another name: all nodes would be made anew for it.
+    /// Refuses to rename a site, because that would re-create all its nodes.
     pub(super) fn refuse_renamed(&self, lock: Option<&Lock>) -> Result<(), Error> {
         let Some(lock) = lock else { return Ok(()) };
         let mut new = self.blueprint.sites.iter().filter(|(name, _)| !lock.pins.sites.contains_key(*name));
-        // What tells sites of machines that were lent from each other is the machines alone.
+        // Sites of existing hosts can be told apart only by their hosts.
         let shares = |name: &SiteName, pinned: &LockedSite| {
             let groups = self.blueprint.groups.values().filter(|group| group.site == *name);
             let mut listed = groups.flat_map(|group| &group.machines);
             pinned.hosts.is_empty()
-                || listed.any(|machine| pinned.hosts.values().any(|known| known.door() == machine.door()))
+                || listed
+                    .any(|machine| pinned.hosts.values().any(|known| known.endpoint() == machine.endpoint()))
         };
         let former = |name: &SiteName, site: &Site| {
             let mut former = lock.pins.former_sites(&self.blueprint);
-            former.find(|(_, pinned)| pinned.is_as(site) && shares(name, pinned))
+            former.find(|(_, pinned)| pinned.matches(site) && shares(name, pinned))
         };
         let Some((new, former)) = new.find_map(|(name, site)| Some((name, former(name, site)?.0))) else {
             return Ok(());
         };
         let text = format!(
-            "the site `{new}` is declared as `{former}` was: for the name alone, all that is there would be made anew"
+            "the site `{new}` looks like `{former}` under a new name; renaming a site would re-create all \
+             its resources"
         );
-        Err(Error::new(ErrorClass::Refused, text).hint(format!("call it `{former}` again")).hint(format!(
-            "to move nodes all the same, declare both sites and `castrum apply`; then leave `{former}` out"
-        )))
+        Err(Error::new(ErrorClass::Refused, text).hint(format!("rename the site back to `{former}`")).hint(
+            format!(
+                "to move the nodes anyway, declare both sites and run `castrum apply`; then remove `{former}`"
+            ),
+        ))
     }
 
-    /// Refuses a lock file that tells of a site and not how it is reached, as earlier versions wrote it.
+    /// Refuses a lock file that has machines in a site but not the site's settings. Earlier versions wrote
+    /// such lock files.
     fn refuse_unknown(&self, lock: &Lock) -> Result<(), Error> {
         let known = |site: &&SiteName| {
             self.blueprint.sites.contains_key(*site) || lock.pins.sites.contains_key(*site)
         };
-        let mut made = lock.state.applied_machines().values().map(|made| &made.site);
-        let Some(site) = made.find(|site| !known(site)) else { return Ok(()) };
-        let text = format!("machines were made in the site `{site}`, which the blueprint declares no more");
+        let mut applied = lock.state.applied_machines().values().map(|applied| &applied.site);
+        let Some(site) = applied.find(|site| !known(site)) else { return Ok(()) };
+        let text =
+            format!("machines were created in the site `{site}`, which the blueprint no longer declares");
         Err(Error::new(ErrorClass::Refused, text)
-            .hint("declare it again, without groups if you like, and `castrum apply`; then it can go")
-            .hint(format!("if it is gone for good, with all that was there: `castrum forget {site}`")))
+            .hint(
+                "declare the site again (it needs no groups) and run `castrum apply`; then you can remove it",
+            )
+            .hint(format!("if the site and all its resources no longer exist, run `castrum forget {site}`")))
     }
 }
 
@@ -192,13 +209,18 @@ fn as_declared(pinned: &LockedSite) -> Site {
     Site { provider: pinned.provider.clone(), settings: pinned.settings.clone() }
 }
 
-async fn look(name: &SiteName, provider: Arc<dyn Provider>) -> Observation {
+async fn observe_provider(name: &SiteName, provider: Arc<dyn Provider>) -> Observation {
     Sites(BTreeMap::from([(name.clone(), provider)])).observe().await
 }
 
-fn other_place(text: String, name: &SiteName) -> Error {
+fn moved_site_error(text: String, name: &SiteName) -> Error {
     Error::new(ErrorClass::Refused, text)
-        .hint("declare the former place as it was, and the other one as a site of another name: then nodes move")
-        .hint("or take the blueprint back, and `castrum destroy` first")
-        .hint(format!("if the former place is gone for good, with all that was there: `castrum forget {name}`"))
+        .hint(
+            "to move the nodes, restore the site's previous declaration and declare the new location as a \
+             site with another name",
+        )
+        .hint("or revert the blueprint and run `castrum destroy` first")
+        .hint(format!(
+            "if the previous location and all its resources no longer exist, run `castrum forget {name}`"
+        ))
 }

@@ -2,15 +2,14 @@
 
 use super::context::Context;
 use super::error::{Error, ErrorClass};
-use crate::state::{Lease, told};
+use crate::state::{Lease, describe_lease};
 
 /// Breaks the lease `id` on the remote state and returns it.
 pub fn unlock(context: &Context, id: &str) -> Result<Lease, Error> {
-    let Some(shared) = context.project.shared() else {
-        let text = "the state of this cluster lies in its folder, and the lock there ends with its process";
-        return Err(
-            Error::new(ErrorClass::Other, text).hint("end the process that the refused command named")
-        );
+    let Some(shared) = context.project.remote() else {
+        let text =
+            "this cluster uses local state, whose lock is released when the process that holds it exits";
+        return Err(Error::new(ErrorClass::Other, text).hint("stop the process that the lock error named"));
     };
     context.project.check_bucket()?;
     if let Some(lease) = shared.unlock(id)? {
@@ -18,8 +17,8 @@ pub fn unlock(context: &Context, id: &str) -> Result<Lease, Error> {
     }
     let text = format!("`{}` has no lease `{id}`", shared.name());
     let hint = shared.lease()?.map_or_else(
-        || "nobody holds it: there is nothing to break".to_owned(),
-        |lease| format!("it is held by {}", told(&lease)),
+        || "the state is not locked, so there is no lease to break".to_owned(),
+        |lease| format!("the current lease is held by {}", describe_lease(&lease)),
     );
     Err(Error::new(ErrorClass::Refused, text).hint(hint))
 }

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_model::names::{ComponentName, NodeName, SiteName};
-use castrum_planner::change::replace_others;
-use castrum_planner::lock::{BackError, Lock, Makeup, taken_back};
+use castrum_planner::change::update_replacement_marks;
+use castrum_planner::lock::{AppliedConfig, Lock, PinRollbackError, roll_back_pins};
 
 use super::apply::{ApplyResult, Request, converge};
-use super::context::{Context, assumed_lock};
+use super::context::{Context, lock_with_placeholders};
 use super::environment::{pin_artifacts, pin_newest_packages};
 use super::error::{Error, ErrorClass};
 use super::frontend::{Activity, Frontend};
@@ -30,23 +30,23 @@ pub enum UpgradeTarget<'a> {
     Images,
 }
 
-/// What an upgrade pins otherwise.
+/// The pins that an upgrade changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PinChanges {
-    /// Packages, by component: name, version before and after. New ones have none before, and what is no longer needed has
-    /// none after.
+    /// The old and new version of each package, by component. An added package has no old version, and a
+    /// removed package has no new version.
     pub packages: BTreeMap<ComponentName, BTreeMap<String, Versions>>,
-    /// Images, by site: before and after.
+    /// The old and new image, by site.
     pub images: BTreeMap<SiteName, (String, String)>,
-    /// The nodes whose machines are replaced for that.
+    /// The nodes whose machines are replaced to use the new images.
     pub replaced: BTreeSet<NodeName>,
 }
 
-/// Before and after.
+/// The old and the new version.
 type Versions = (Option<String>, Option<String>);
 
 impl PinChanges {
-    /// What is pinned otherwise in `after` than in `before`.
+    /// Compares the pins of two lock files.
     fn between(before: &Lock, after: &Lock) -> Self {
         let versions = |lock: &Lock, name: &ComponentName| -> BTreeMap<String, String> {
             let packages = lock.pins.components.get(name).into_iter().flat_map(|locked| &locked.packages);
@@ -75,13 +75,13 @@ impl PinChanges {
         Self { packages: moved.collect(), images: images.collect(), replaced }
     }
 
-    /// Whether nothing is pinned otherwise.
+    /// Whether no pin changes.
     pub fn is_empty(&self) -> bool {
         self.packages.is_empty() && self.images.is_empty()
     }
 
-    /// Whether a component is pinned otherwise.
-    fn of(&self, component: &ComponentName) -> bool {
+    /// Whether the packages of `component` change.
+    fn affects(&self, component: &ComponentName) -> bool {
         self.packages.contains_key(component)
     }
 }
@@ -97,7 +97,7 @@ pub async fn check_upgrade(
     let pins = PinChanges::between(&lock, &next);
     let preview = preview(context, frontend, Some(next)).await?;
     let mut plan = preview.plan(context, Some(&lock))?;
-    plan.changes.retain(|change| pins.of(&change.component));
+    plan.changes.retain(|change| pins.affects(&change.component));
     plan.machines.clear();
     Ok((pins, plan))
 }
@@ -112,11 +112,11 @@ pub async fn upgrade(
     let (lock, events) = (context.existing_lock()?, fetch_events(frontend));
     let mut next = pin_newest(context, frontend, &lock, target, &events).await?;
     if PinChanges::between(&lock, &next).is_empty() && next.pins.sites == lock.pins.sites {
-        frontend.note("Nothing is newer than what is pinned.\n");
-        if is_everywhere(context, &lock) {
+        frontend.note("The pinned versions are already the newest.\n");
+        if is_fully_rolled_out(context, &lock) {
             return Ok(None);
         }
-        frontend.note("Not every node has that yet:\n");
+        frontend.note("Some nodes do not run them yet:\n");
         return converge(&operation, Request::default()).await.map(Some);
     }
     pin_artifacts(context, &mut next, &events).await?;
@@ -134,7 +134,7 @@ async fn pin_newest(
     let mut next = lock.clone();
     match target {
         UpgradeTarget::Packages(names) => {
-            pin_newest_packages(context, &mut next, &chosen(context, names)?, events).await?
+            pin_newest_packages(context, &mut next, &chosen(context, names)?, events).await?;
         }
         UpgradeTarget::Images => {
             let changed = pin_newest_images(&context.sites(lock).await?, &mut next.pins).await?;
@@ -150,18 +150,19 @@ fn fetch_events(frontend: &dyn Frontend) -> Events {
     Events::new("fetch", Arc::new(SystemClock), frontend.listener(Activity::Fetch).into_iter().collect())
 }
 
-/// Whether an upgrade that was interrupted has nothing left to bring to nodes.
-fn is_everywhere(context: &Context, lock: &Lock) -> bool {
-    let wanted = context.makeups(&assumed_lock(context, Some(lock.clone())));
-    let same =
-        |one: &Makeup, wanted: &Makeup| (&one.bundle, &one.versions) == (&wanted.bundle, &wanted.versions);
+/// Whether all nodes run the pinned versions, so that no interrupted upgrade remains to be finished.
+fn is_fully_rolled_out(context: &Context, lock: &Lock) -> bool {
+    let desired = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
+    let same = |one: &AppliedConfig, desired: &AppliedConfig| {
+        (&one.bundle, &one.versions) == (&desired.bundle, &desired.versions)
+    };
     let mut applied = lock
         .state
         .applied_components()
         .iter()
-        .filter_map(|(name, applied)| Some((applied, wanted.get(name)?)));
+        .filter_map(|(name, applied)| Some((applied, desired.get(name)?)));
     lock.state.replaced_nodes().is_empty()
-        && applied.all(|(applied, wanted)| applied.iter().all(|one| same(one, wanted)))
+        && applied.all(|(applied, desired)| applied.iter().all(|one| same(one, desired)))
 }
 
 /// Returns to the versions that were pinned before the last upgrade.
@@ -175,13 +176,14 @@ pub async fn rollback(
     match target {
         UpgradeTarget::Packages(names) => {
             let chosen = chosen(context, names)?;
-            let sources = context.orders()?.into_iter().map(|(name, order)| (name, order.digest())).collect();
-            taken_back(&mut next.pins, &chosen, &sources).map_err(|error| unable(&error))?;
+            let sources =
+                context.bundle_sources()?.into_iter().map(|(name, order)| (name, order.digest())).collect();
+            roll_back_pins(&mut next.pins, &chosen, &sources).map_err(|error| rollback_error(&error))?;
         }
         UpgradeTarget::Images => {
             let back = next.pins.roll_back_images();
             if back.is_empty() {
-                return Err(unable(&BackError::Nothing));
+                return Err(rollback_error(&PinRollbackError::NoUpgrade));
             }
             context.accept_image_settings(&mut next);
             replace_machines(context, frontend, &mut next, &back).await?;
@@ -191,7 +193,7 @@ pub async fn rollback(
     converge(&operation, Request { next: Some(next), ..Request::default() }).await
 }
 
-/// Writes down which machines of `sites` are to be replaced: all that were made otherwise than is pinned by now.
+/// Marks for replacement all machines in `sites` that do not match the current pins.
 async fn replace_machines(
     context: &Context,
     frontend: &dyn Frontend,
@@ -202,37 +204,39 @@ async fn replace_machines(
         return Ok(());
     }
     let Preview { desired, observed, .. } = preview(context, frontend, Some(next.clone())).await?;
-    if let Some(blind) = observed.blind.iter().find(|blind| sites.contains(&blind.site)) {
-        let text = format!("the machines of the site `{}` cannot be seen: {}", blind.site, blind.reason);
-        return Err(Error::new(ErrorClass::Infrastructure, text).hint("run it again once it answers"));
+    if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| sites.contains(&unobserved.site)) {
+        let text =
+            format!("cannot observe the machines of the site `{}`: {}", unobserved.site, unobserved.reason);
+        return Err(Error::new(ErrorClass::Infrastructure, text)
+            .hint("run the command again when the site is reachable"));
     }
     let nodes = desired.nodes.iter().filter(|(_, node)| sites.contains(&node.machine.site));
-    replace_others(&mut next.state, &desired, &observed, nodes.map(|(name, _)| name));
+    update_replacement_marks(&mut next.state, &desired, &observed, nodes.map(|(name, _)| name));
     Ok(())
 }
 
-fn unable(error: &BackError) -> Error {
+fn rollback_error(error: &PinRollbackError) -> Error {
     match error {
-        BackError::Nothing => Error::of(ErrorClass::Other, error)
-            .hint("a change of the blueprint is taken back in version control, and applied")
-            .hint("a rollback that was interrupted goes on with `castrum apply`"),
-        BackError::NotUpgraded { .. } => {
-            Error::of(ErrorClass::Usage, error).hint("name those that it changed, or none for all of them")
-        }
-        BackError::OtherSource { .. } => Error::of(ErrorClass::Refused, error).hint(
-            "take the stack back in version control as well; or name the components that are as they were",
+        PinRollbackError::NoUpgrade => Error::from_error(ErrorClass::Other, error)
+            .hint("to undo a blueprint change, revert it in version control and run `castrum apply`")
+            .hint("to finish an interrupted rollback, run `castrum apply`"),
+        PinRollbackError::NotUpgraded { .. } => Error::from_error(ErrorClass::Usage, error).hint(
+            "name only components that the last upgrade changed, or name none to roll back all of them",
+        ),
+        PinRollbackError::SourceChanged { .. } => Error::from_error(ErrorClass::Refused, error).hint(
+            "also revert the stack in version control, or name only components whose source is unchanged",
         ),
     }
 }
 
-/// The components that are named; none: all.
+/// Resolves component names. An empty result selects all components.
 fn chosen(context: &Context, named: &[String]) -> Result<BTreeSet<ComponentName>, Error> {
     let known = |name: &String| {
         let found = context.stack.components.keys().find(|component| component.as_str() == name);
         found.cloned().ok_or_else(|| {
             let all: Vec<&str> = context.stack.components.keys().map(ComponentName::as_str).collect();
             Error::new(ErrorClass::Usage, format!("the stack has no component `{name}`"))
-                .hint(format!("it has {}", all.join(", ")))
+                .hint(format!("its components are {}", all.join(", ")))
         })
     };
     named.iter().map(known).collect()

@@ -65,7 +65,7 @@ fn validate_site(
         "local" => (castrum_provider_local::validate(request), None),
         "ssh" => (castrum_provider_ssh::validate(request), None),
         providers::SIM => (castrum_provider_sim::validate(request), None),
-        _ => match ask_executable(provider, site, request) {
+        _ => match validate_with_executable(provider, site, request) {
             Ok(validation) => (validation, None),
             Err(reason) => (Validation::default(), Some(reason)),
         },
@@ -78,21 +78,21 @@ fn validate_site(
     (validation, skipped)
 }
 
-fn ask_executable(
+fn validate_with_executable(
     provider: &str,
     site: &SiteName,
     request: &ValidationRequest,
 ) -> Result<Validation, String> {
-    let executable = Executable::find(provider, &providers::folders())
+    let executable = Executable::find(provider, &providers::search_dirs())
         .ok_or_else(|| format!("`{EXECUTABLE_PREFIX}{provider}` is not installed"))?;
-    let ask = || {
+    let validate = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let verdict = runtime.block_on(castrum_provider::validate(&executable, site, request));
         verdict.map_err(|failure| failure.message)
     };
     // The caller may already be inside a runtime, possibly one with simulated time.
-    std::thread::scope(|scope| scope.spawn(ask).join())
+    std::thread::scope(|scope| scope.spawn(validate).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
@@ -100,9 +100,9 @@ impl Context {
     /// Rejects container ranges that contain the observed address of a node, unless its machine is being replaced.
     pub(super) fn refuse_overlaps(&self, preview: &Preview) -> Result<(), Error> {
         let Preview { desired, observed, .. } = preview;
-        let kept = || desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
+        let retained = || desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
         let conflicts = desired.container_ranges.iter().filter_map(|range| {
-            kept().find_map(|(name, node)| {
+            retained().find_map(|(name, node)| {
                 let address = observed.resources.get(&node.machine)?.machine.as_ref()?.address?;
                 range.contains(address).then(|| address_conflict(range, name.as_str(), address))
             })

@@ -7,53 +7,55 @@ use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::StepId;
-use castrum_provider::News;
+use castrum_provider::FleetEvent;
 
 use super::Run;
 
-/// Whoever is contradicted so often does not see what somebody else sees.
-const OFTEN: usize = 8;
-/// Places may show late what others did: they are looked at no more often than this.
-const PAUSE_MS: u64 = 5_000;
+/// After this many foreign manifests, this run's observation is probably out of date.
+const FOREIGN_MANIFEST_THRESHOLD: usize = 8;
+/// The minimum time between refreshes, because providers may show another run's changes late.
+const MIN_REFRESH_INTERVAL_MS: u64 = 5_000;
 
-/// Whether somebody else is at work.
+/// Evidence that another run is changing the cluster.
 #[derive(Default)]
-pub(super) struct Others {
-    /// How many manifests of somebody else came since the places were looked at.
-    heard: usize,
-    looked_at: Option<Timestamp>,
+pub(super) struct Contention {
+    /// The number of foreign manifests since the last refresh.
+    foreign_manifests: usize,
+    refreshed_at: Option<Timestamp>,
 }
 
 impl Run<'_> {
-    /// Notes manifests that are newer than the known ones, hold something else, and are not on their way from here.
-    pub(super) fn note_others(&mut self, items: &[News], observed: &Observed) {
-        let is_others = |item: &&News| {
-            let News::Published(node, published) = item else { return false };
-            let known = observed.nodes.get(node).and_then(|seen| seen.published.as_ref());
+    /// Counts manifests that are newer than the known ones, differ in content, and were not published by this
+    /// run.
+    pub(super) fn count_foreign_manifests(&mut self, items: &[FleetEvent], observed: &Observed) {
+        let is_foreign = |item: &&FleetEvent| {
+            let FleetEvent::Published(node, published) = item else { return false };
+            let known = observed.nodes.get(node).and_then(|observed_node| observed_node.published.as_ref());
             known.is_some_and(|known| {
                 known.generation < published.generation && known.content != published.content
             }) && !self
-                .under_way
+                .running
                 .contains(&StepId::Publish { node: node.clone(), generation: published.generation })
         };
-        self.others.heard += items.iter().filter(is_others).count();
+        self.contention.foreign_manifests += items.iter().filter(is_foreign).count();
     }
 
-    /// Looks at the places again if somebody else is at work, once nothing is under way here.
-    pub(super) async fn look_after_others(&mut self, observed: &mut Observed, desired: &Desired) {
-        if self.others.heard < OFTEN || !self.jobs.is_empty() {
+    /// Observes the sites again if another run is active and this run has no step in progress.
+    pub(super) async fn refresh_on_contention(&mut self, observed: &mut Observed, desired: &Desired) {
+        if self.contention.foreign_manifests < FOREIGN_MANIFEST_THRESHOLD || !self.jobs.is_empty() {
             return;
         }
         let (clock, cancel) = (&self.engine.clock, &self.engine.cancel);
-        if let Some(last) = self.others.looked_at {
+        if let Some(last) = self.contention.refreshed_at {
             tokio::select! {
                 biased;
                 () = cancel.wait() => return,
-                () = clock.sleep_until(last.plus(PAUSE_MS)) => {}
+                () = clock.sleep_until(last.plus(MIN_REFRESH_INTERVAL_MS)) => {}
             }
         }
-        self.look_again(observed, desired).await;
-        (self.others.heard, self.others.looked_at) = (0, Some(self.engine.clock.now()));
-        self.moved = true;
+        self.refresh(observed, desired).await;
+        (self.contention.foreign_manifests, self.contention.refreshed_at) =
+            (0, Some(self.engine.clock.now()));
+        self.endpoints_changed = true;
     }
 }

@@ -1,32 +1,34 @@
-//! The loop turned round: everything that carries the cluster's label goes, and the run ends whatever the place does.
+//! The destroy loop: deletes every resource with the cluster's label, and terminates however the provider
+//! behaves.
 //!
 //! ```text
-//! look ─▶ plan_destroy ─▶ start each removal ─▶ wait ─▶ nothing left that could go ─▶ look once more ─▶ ended
-//!             ▲                                            │
-//!             └── something is seen (again) ───────────────┘   not earlier than a look is sure to show what there was
+//! observe ─▶ plan_destroy ─▶ start deletions ─▶ wait ─▶ nothing left to delete ─▶ observe again ─▶ done
+//!                ▲                                                                     │
+//!                └───────────────────── a resource is still listed ────────────────────┘
 //! ```
 //!
-//! One removal has its deadline; one that fails is tried for a while; what was removed and is still shown is asked for
-//! again for a while. Whatever is left after that is debt, and says how to check it.
+//! The last observation waits until eventually consistent providers have caught up. Each deletion has a
+//! deadline. A failed deletion, or one whose resource is still listed, is retried for a limited time. Any
+//! remaining resource is reported as a failure with a hint on how to check it.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
 
 use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_planner::destroy::plan_destroy;
-use castrum_planner::event::What;
-use castrum_planner::observed::{Failed, Observed};
+use castrum_planner::event::EventKind;
+use castrum_planner::observed::{FailedAttempt, Observed};
 use castrum_planner::plan::{Plan, Progress, StepId};
 use futures_util::StreamExt as _;
 
 use super::execute::{self, Effect};
-use super::observe::RUN_LOOKS_AGAIN_MS;
+use super::observe::RUN_OBSERVE_RETRY_DELAYS_MS;
 use super::{Engine, Outcome, Run};
 
-/// What was removed and is still shown is asked for again after this time,
-const ASK_AGAIN_MS: u64 = 5_000;
-/// until so much has passed since it was first removed.
-const PATIENCE_MS: u64 = 300_000;
+/// The delay before deleting a resource again that is still listed.
+const RETRY_DELAY_MS: u64 = 5_000;
+/// How long after the first deletion such retries stop.
+const RETRY_BUDGET_MS: u64 = 300_000;
 
 /// When each resource was first removed in this run.
 type Removed = BTreeMap<ResourcePath, Timestamp>;
@@ -36,33 +38,35 @@ impl Engine {
     pub async fn inventory(&self) -> Observed {
         let mut observed = Observed::default();
         self.sleep_until(self.clock.now().plus(self.stale_ms())).await;
-        self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
+        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         observed
     }
 
-    /// Removes everything that carries the cluster's label. It always ends; what is unconfirmed is debt.
+    /// Deletes every resource with the cluster's label. Always terminates, and reports unconfirmed deletions
+    /// as failures.
     pub async fn destroy(&self) -> Outcome {
         let (mut observed, mut removed) = (Observed::default(), Removed::new());
-        let sure_at = self.clock.now().plus(self.stale_ms());
-        self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
+        let consistent_at = self.clock.now().plus(self.stale_ms());
+        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         let mut run = Run::new(self);
         loop {
             let plan = plan_destroy(&observed, self.clock.now());
-            run.tell(&plan);
+            run.report(&plan);
             if !self.cancel.is_set() {
                 run.start_removals(&plan);
             }
             if run.jobs.is_empty() {
                 let ended = self.cancel.is_set() || plan.progress() != Progress::Pending;
                 if ended {
-                    self.sleep_until(sure_at).await;
+                    self.sleep_until(consistent_at).await;
                 }
-                // Whoever only waits for a next try may wait for something that was not seen.
+                // Refresh while waiting for a retry, because an unobserved resource may be blocking the
+                // deletion.
                 let waits =
-                    plan.steps.is_empty() && self.clock.now().since(observed.taken_at) >= ASK_AGAIN_MS;
+                    plan.steps.is_empty() && self.clock.now().since(observed.taken_at) >= RETRY_DELAY_MS;
                 if ended || waits {
-                    self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
-                    self.still_shown(&mut observed, &removed);
+                    self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
+                    self.fail_lingering_resources(&mut observed, &removed);
                 }
                 let left = plan_destroy(&observed, self.clock.now());
                 if ended && (self.cancel.is_set() || left.progress() != Progress::Pending) {
@@ -77,19 +81,20 @@ impl Engine {
         }
     }
 
-    /// A place may show for a while what is gone; for ever, it is not confirmed.
-    fn still_shown(&self, observed: &mut Observed, removed: &Removed) {
+    /// Marks deleted resources that are still listed as failed. They are retried until the retry budget runs
+    /// out.
+    fn fail_lingering_resources(&self, observed: &mut Observed, removed: &Removed) {
         let now = self.clock.now();
-        let patience = PATIENCE_MS + self.stale_ms();
+        let budget = RETRY_BUDGET_MS + self.stale_ms();
         for (path, since) in removed {
             if !observed.resources.contains_key(path) {
                 continue;
             }
-            let retry_at = (now.since(*since) < patience).then(|| now.plus(ASK_AGAIN_MS));
-            let message = "the place says that it was removed, and still shows it".to_owned();
-            observed.failed(
+            let retry_at = (now.since(*since) < budget).then(|| now.plus(RETRY_DELAY_MS));
+            let message = "the provider reported the resource as deleted, but still lists it".to_owned();
+            observed.record_failure(
                 &StepId::Remove { path: path.clone() },
-                Failed { message, at: None, retry_at },
+                FailedAttempt { message, call: None, retry_at },
                 now,
             );
         }
@@ -98,8 +103,8 @@ impl Engine {
 
 impl Run<'_> {
     fn start_removals(&mut self, plan: &Plan) {
-        for step in self.fresh(plan) {
-            self.jobs.push(execute::removal(self.engine, &self.pace, &step));
+        for step in self.claim_new_steps(plan) {
+            self.jobs.push(execute::removal(self.engine, &self.rate_limiter, &step));
         }
     }
 
@@ -110,15 +115,15 @@ impl Run<'_> {
             let mut sleep = pin!(engine.clock.sleep_until(self.wake(plan)));
             tokio::select! {
                 biased;
-                () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.say(What::Interrupted),
-                Some(ended) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.take(ended, observed),
+                () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.emit(EventKind::Interrupted),
+                Some(ended) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.record_results(ended, observed),
                 () = &mut sleep => {}
             }
         }
-        self.take_all(&mut effects, observed);
+        self.collect_finished(&mut effects, observed);
         for effect in effects {
             if let Effect::Removed(path, _) = effect {
-                observed.gone(&path);
+                observed.record_deletion(&path);
                 removed.entry(path).or_insert_with(|| engine.clock.now());
             }
         }

@@ -1,4 +1,4 @@
-//! Carrying out steps. Each becomes a job that ends with its effect, or with a classified failure.
+//! Executes steps. Each step becomes a job that ends with an effect or a classified failure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,69 +7,68 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_model::availability::Leave;
-use castrum_model::keys::{Keys, NodeKeys, Stage};
+use castrum_model::availability::DecommissionStep;
+use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::{Blob, Peer};
 use castrum_model::names::{NodeName, ResourcePath, Role};
-use castrum_model::planted;
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::desired::{Desired, DesiredNode};
-use castrum_planner::event::What;
+use castrum_planner::event::EventKind;
 use castrum_planner::lock::{ClusterState, StateChange};
-use castrum_planner::observed::{Observed, Parting};
+use castrum_planner::observed::{DecommissionStage, Observed};
 use castrum_planner::plan::{Action, EnsureStep, Step, StepId};
 use castrum_provider::{
-    BootData, Change, Enrollment, Ensured, Failure, FailureClass, Publication, Reach, Removed, ResourceSeen,
-    Wanted,
+    Change, Enrollment, EnsureRequest, EnsureResponse, Failure, FailureClass, NodeEndpoint, ObservedResource,
+    Publication, RemoveOutcome, UserData,
 };
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::Engine;
-use super::rate_limit::{LaneKey, Pace};
+use super::rate_limit::{LaneKey, RateLimiter};
 
-/// Steps under way; publications travel together, so a job may end several.
-pub(super) type Job<'e> = BoxFuture<'e, Vec<Done>>;
+/// A running job. Manifests are published in one batch, so a job may complete several steps.
+pub(super) type Job<'e> = BoxFuture<'e, Vec<StepResult>>;
 
-/// A step that ended.
-pub(super) struct Done {
+/// The result of one step.
+pub(super) struct StepResult {
     pub(super) step: StepId,
-    pub(super) result: Result<Effect, Failed>,
+    pub(super) result: Result<Effect, StepError>,
 }
 
 /// A step that failed.
-pub(super) struct Failed {
+pub(super) struct StepError {
     pub(super) failure: Failure,
-    /// Whether it took all the time that it may have: it is not tried again in this run.
-    pub(super) late: bool,
+    /// Whether the step hit its deadline. Such a step is not retried in this run.
+    pub(super) timed_out: bool,
 }
 
-impl From<Failure> for Failed {
+impl From<Failure> for StepError {
     fn from(failure: Failure) -> Self {
-        Self { failure, late: false }
+        Self { failure, timed_out: false }
     }
 }
 
-/// What a step did.
+/// The effect of a successful step.
 pub(super) enum Effect {
-    Ensured(Box<ResourceSeen>, Change),
-    Removed(ResourcePath, Removed),
+    Ensured(Box<ObservedResource>, Change),
+    Removed(ResourcePath, RemoveOutcome),
     Enrolled(NodeName),
     Readmitted(NodeName),
-    Filled(NodeName, Vec<Blob>),
-    /// A change that is in the lock file now, and its description.
+    Uploaded(NodeName, Vec<Blob>),
+    /// A state change that was written to the lock file, and its description.
     Recorded(StateChange, String),
-    Renewed(NodeName, NodeKeys),
-    Turned(Keys),
-    SeenOff(NodeName, Parting),
+    Renewed(NodeName, NodeCertificate),
+    RotationAdvanced(PublicKeys),
+    Decommissioned(NodeName, DecommissionStage),
     Published(Publication),
 }
 
 impl Effect {
-    /// The resource that was made, changed or removed.
+    /// The resource that was created, changed or deleted.
     pub(super) fn resource(&self) -> Option<&ResourcePath> {
         match self {
-            Self::Ensured(seen, _) => Some(&seen.path),
+            Self::Ensured(resource, _) => Some(&resource.path),
             Self::Removed(path, _) => Some(path),
             _ => None,
         }
@@ -77,30 +76,34 @@ impl Effect {
 
     pub(super) fn describe(&self) -> String {
         match self {
-            Self::Ensured(seen, change) => match seen.machine.as_ref().and_then(|machine| machine.address) {
-                Some(address) => format!("{} at {address}", word(*change)),
-                None => word(*change).to_owned(),
-            },
-            Self::Removed(_, Removed::Removed) => "removed".to_owned(),
-            Self::Removed(_, Removed::Absent) => "was gone already".to_owned(),
-            Self::Enrolled(_) => "the agent runs".to_owned(),
-            Self::Readmitted(_) => "it has changed over".to_owned(),
-            Self::Filled(_, blobs) => format!("{} bundles are there", blobs.len()),
-            Self::Recorded(_, outcome) => outcome.clone(),
-            Self::Renewed(_, known) => {
-                let days = known.until.since(known.issued) / (24 * 60 * 60 * 1000);
-                format!("signed for {days} days")
+            Self::Ensured(resource, change) => {
+                match resource.machine.as_ref().and_then(|machine| machine.address) {
+                    Some(address) => format!("{} at {address}", change_label(*change)),
+                    None => change_label(*change).to_owned(),
+                }
             }
-            Self::Turned(keys) => format!("the keys are in the stage `{}`", keys.stage.as_str()),
-            Self::SeenOff(_, Parting::Cordoned) => "it takes nothing more".to_owned(),
-            Self::SeenOff(_, Parting::Lingers(left)) => format!("{left} of its tasks have not ended in time"),
-            Self::SeenOff(_, Parting::Gone) => "nothing of it is left".to_owned(),
+            Self::Removed(_, RemoveOutcome::Removed) => "removed".to_owned(),
+            Self::Removed(_, RemoveOutcome::Absent) => "already deleted".to_owned(),
+            Self::Enrolled(_) => "agent started".to_owned(),
+            Self::Readmitted(_) => "switched to the new keyring".to_owned(),
+            Self::Uploaded(_, blobs) => format!("uploaded {} bundles", blobs.len()),
+            Self::Recorded(_, outcome) => outcome.clone(),
+            Self::Renewed(_, node_keys) => {
+                let days = node_keys.expires.since(node_keys.issued) / (24 * 60 * 60 * 1000);
+                format!("certificate issued for {days} days")
+            }
+            Self::RotationAdvanced(keys) => format!("key rotation is now in stage `{}`", keys.stage.as_str()),
+            Self::Decommissioned(_, DecommissionStage::Cordoned) => "cordoned".to_owned(),
+            Self::Decommissioned(_, DecommissionStage::DrainTimedOut(left)) => {
+                format!("{left} tasks did not stop before the timeout")
+            }
+            Self::Decommissioned(_, DecommissionStage::Removed) => "drained and removed".to_owned(),
             Self::Published(publication) => format!("{} components", publication.manifest.components.len()),
         }
     }
 }
 
-fn word(change: Change) -> &'static str {
+fn change_label(change: Change) -> &'static str {
     match change {
         Change::Created => "created",
         Change::Changed => "changed",
@@ -108,46 +111,46 @@ fn word(change: Change) -> &'static str {
     }
 }
 
-/// What only the project has, and steps need: one-time tokens in boot data, and the lock file.
+/// Gives steps access to the project's join tokens, keyring and lock file.
 #[async_trait]
 pub trait ProjectPort: Send + Sync {
-    /// The boot data of every machine that the steps create, made together.
-    async fn tickets(
+    /// Renders the user data of every machine that `steps` create, in one keyring update.
+    async fn user_data(
         &self,
         desired: &Desired,
         observed: &Observed,
         steps: &[Step],
-    ) -> Result<Tickets, Failure>;
+    ) -> Result<UserDataByNode, Failure>;
 
     /// Applies `change` to the state in the lock file, and returns the new state once it is safely stored. The result may include
     /// the changes of another run.
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure>;
 
-    /// Signs another certificate for the key that a node joined with; it is in the keyring before this returns.
-    async fn renew(&self, node: &NodeName, role: Role, address: IpAddr) -> Result<NodeKeys, Failure>;
+    /// Renews a node's certificate, and saves it in the keyring before returning.
+    async fn renew(&self, node: &NodeName, role: Role, address: IpAddr) -> Result<NodeCertificate, Failure>;
 
-    /// Takes the rotation of the keys from one stage to the next, unless it is there already: the keys as they are
-    /// then. Refused while any of these nodes lacks what the next one takes.
-    async fn turn_keys(&self, from: Stage, nodes: &[NodeName]) -> Result<Keys, Failure>;
+    /// Advances the key rotation from stage `from`, unless it is already past that stage, and returns the
+    /// resulting keys. Fails while one of `nodes` is not ready for the next stage.
+    async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure>;
 }
 
-/// Boot data by node.
-pub type Tickets = BTreeMap<NodeName, BootData>;
+/// User data by node.
+pub type UserDataByNode = BTreeMap<NodeName, UserData>;
 
-/// No call takes longer than this; building an image may.
+/// The time limit of one step. Generous, because a provider may have to build an image.
 const STEP_DEADLINE: Duration = Duration::from_mins(30);
-/// How often a master is asked what is left of a node; it holds its answer back itself.
-const LEAVE_AGAIN_MS: u64 = 1_000;
-/// No removal takes longer than this: one that hangs does not keep a destroy from its end.
+/// The pause between decommission requests. The master also long-polls each request.
+const DECOMMISSION_POLL_MS: u64 = 1_000;
+/// The time limit of one deletion, so that a hung call cannot block `destroy`.
 const REMOVE_DEADLINE: Duration = Duration::from_mins(5);
 
 pub(super) fn jobs<'e>(
     engine: &'e Engine,
-    pace: &Arc<Pace>,
+    rate_limiter: &Arc<RateLimiter>,
     steps: Vec<Step>,
     desired: &Desired,
     observed: &Observed,
-    mut tickets: Tickets,
+    mut user_data_by_node: UserDataByNode,
     stored: &ClusterState,
 ) -> Vec<Job<'e>> {
     let mut jobs: Vec<Job<'e>> = Vec::new();
@@ -157,40 +160,46 @@ pub(super) fn jobs<'e>(
         let work = match action {
             Action::Ensure(step) => {
                 let node = step.path.name.parse::<NodeName>().ok();
-                let boot_data = node.and_then(|node| tickets.remove(&node));
-                ensure(engine, Arc::clone(pace), step, boot_data).boxed()
+                let user_data = node.and_then(|node| user_data_by_node.remove(&node));
+                ensure(engine, Arc::clone(rate_limiter), step, user_data).boxed()
             }
-            Action::Remove { path } => remove(engine, Arc::clone(pace), path, replaced).boxed(),
+            Action::Remove { path } => remove(engine, Arc::clone(rate_limiter), path, replaced).boxed(),
             Action::Enroll { node, .. } => {
-                within(STEP_DEADLINE, enroll(engine, node, desired, observed)).boxed()
+                with_deadline(STEP_DEADLINE, enroll(engine, node, desired, observed)).boxed()
             }
-            Action::Readmit { node, .. } => {
-                within(STEP_DEADLINE, readmit(engine, node, desired, observed)).boxed()
+            Action::Reenroll { node, .. } => {
+                with_deadline(STEP_DEADLINE, readmit(engine, node, desired, observed)).boxed()
             }
-            Action::Fill { node, blobs } => {
-                within(STEP_DEADLINE, fill(engine, id.clone(), node, blobs)).boxed()
+            Action::Upload { node, blobs } => {
+                with_deadline(STEP_DEADLINE, upload(engine, id.clone(), node, blobs)).boxed()
             }
-            Action::Found { .. }
-            | Action::Charter { .. }
+            Action::SetBootstrapNode { .. }
+            | Action::SetMembers { .. }
             | Action::EndRestore { .. }
-            | Action::RestoreAgain { .. }
+            | Action::RestartRestore { .. }
             | Action::EndReplacement { .. } => {
                 let change = action.state_change().expect("these actions change the state");
-                within(STEP_DEADLINE, record(engine, change)).boxed()
+                with_deadline(STEP_DEADLINE, record(engine, change)).boxed()
             }
             Action::Renew { node, address } => {
                 let role = desired.nodes.get(&node).map(|node| node.role);
-                within(STEP_DEADLINE, renew(engine, node, role, address)).boxed()
+                with_deadline(STEP_DEADLINE, renew(engine, node, role, address)).boxed()
             }
-            Action::TurnKeys { from } => {
+            Action::AdvanceKeyRotation { from } => {
                 let nodes = desired.nodes.keys().cloned().collect();
-                within(STEP_DEADLINE, turn_keys(engine, from, nodes)).boxed()
+                with_deadline(STEP_DEADLINE, advance_rotation(engine, from, nodes)).boxed()
             }
-            Action::Leave { node, leave: Leave::Stay } => within(STEP_DEADLINE, stay(engine, node)).boxed(),
-            Action::Leave { node, leave } => {
-                let patience = u64::from(desired.limits.drain_seconds) * 1000;
-                let deadline = STEP_DEADLINE + Duration::from_millis(patience);
-                within(deadline, see_off(engine, node, leave, replaced.is_some(), patience)).boxed()
+            Action::Decommission { node, stage: DecommissionStep::Cancel } => {
+                with_deadline(STEP_DEADLINE, cancel_decommission(engine, node)).boxed()
+            }
+            Action::Decommission { node, stage: leave } => {
+                let drain_timeout_ms = u64::from(desired.limits.drain_seconds) * 1000;
+                let deadline = STEP_DEADLINE + Duration::from_millis(drain_timeout_ms);
+                with_deadline(
+                    deadline,
+                    decommission(engine, node, leave, replaced.is_some(), drain_timeout_ms),
+                )
+                .boxed()
             }
             Action::Publish { manifest, content } => {
                 publications.push((id, Publication { manifest, content }));
@@ -205,78 +214,85 @@ pub(super) fn jobs<'e>(
     jobs
 }
 
-pub(super) fn removal<'e>(engine: &'e Engine, pace: &Arc<Pace>, step: &Step) -> Job<'e> {
+pub(super) fn removal<'e>(engine: &'e Engine, rate_limiter: &Arc<RateLimiter>, step: &Step) -> Job<'e> {
     match &step.action {
         Action::Remove { path } => {
-            job(step.id.clone(), remove(engine, Arc::clone(pace), path.clone(), None).boxed())
+            job(step.id.clone(), remove(engine, Arc::clone(rate_limiter), path.clone(), None).boxed())
         }
-        _ => failed(step.id.clone(), Failure::new(FailureClass::Invalid, "a destroy only removes")),
+        _ => failed(
+            step.id.clone(),
+            Failure::new(FailureClass::Invalid, "`destroy` can only run deletion steps"),
+        ),
     }
 }
 
 pub(super) fn failed(step: StepId, failure: Failure) -> Job<'static> {
-    std::future::ready(vec![Done { step, result: Err(failure.into()) }]).boxed()
+    std::future::ready(vec![StepResult { step, result: Err(failure.into()) }]).boxed()
 }
 
-fn job(step: StepId, work: BoxFuture<'_, Result<Effect, Failed>>) -> Job<'_> {
-    async move { vec![Done { step, result: work.await }] }.boxed()
+fn job(step: StepId, work: BoxFuture<'_, Result<Effect, StepError>>) -> Job<'_> {
+    async move { vec![StepResult { step, result: work.await }] }.boxed()
 }
 
-async fn within<T>(deadline: Duration, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failed> {
+async fn with_deadline<T>(
+    deadline: Duration,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, StepError> {
     let ended = tokio::time::timeout(deadline, work).await;
-    ended.map_or_else(|_| Err(late(deadline)), |result| result.map_err(Failed::from))
+    ended.map_or_else(|_| Err(timeout_error(deadline)), |result| result.map_err(StepError::from))
 }
 
-fn late(deadline: Duration) -> Failed {
-    let message = format!("no answer within {} seconds", deadline.as_secs());
-    Failed { failure: Failure::new(FailureClass::Transient, message), late: true }
+fn timeout_error(deadline: Duration) -> StepError {
+    let message = format!("timed out after {} seconds", deadline.as_secs());
+    StepError { failure: Failure::new(FailureClass::Transient, message), timed_out: true }
 }
 
-/// A call to a place, sent as fast as the place takes them; only the call itself counts against its deadline.
+/// Calls a provider through the rate limiter. Time spent waiting for the limiter does not count against
+/// `deadline`.
 async fn call<T, F: Future<Output = Result<T, Failure>>>(
     engine: &Engine,
-    pace: &Pace,
+    rate_limiter: &RateLimiter,
     lane: LaneKey,
     deadline: Duration,
     call: impl Fn() -> F,
-) -> Result<T, Failed> {
+) -> Result<T, StepError> {
     let timed = || async { tokio::time::timeout(deadline, call()).await.map_or(Ok(None), |r| r.map(Some)) };
-    let answer = pace.send(lane, &*engine.clock, &engine.cancel, timed).await?;
-    answer.ok_or_else(|| late(deadline))
+    let answer = rate_limiter.send(lane, &*engine.clock, &engine.cancel, timed).await?;
+    answer.ok_or_else(|| timeout_error(deadline))
 }
 
 async fn ensure(
     engine: &Engine,
-    pace: Arc<Pace>,
+    rate_limiter: Arc<RateLimiter>,
     step: EnsureStep,
-    boot_data: Option<BootData>,
-) -> Result<Effect, Failed> {
+    user_data: Option<UserData>,
+) -> Result<Effect, StepError> {
     let EnsureStep { path, spec, .. } = step;
-    let provider = engine.sites.of(&path).ok_or_else(|| no_site(&path))?;
+    let provider = engine.sites.provider_for(&path).ok_or_else(|| no_site(&path))?;
     let lane = (path.site.clone(), Some(path.kind));
-    let wanted = Wanted { path, spec, boot_data };
-    let ensured = call(engine, &pace, lane, STEP_DEADLINE, || provider.ensure(&wanted)).await;
-    let Ensured { change, seen } = ensured?;
-    Ok(Effect::Ensured(Box::new(seen), change))
+    let request = EnsureRequest { path, spec, user_data };
+    let ensured = call(engine, &rate_limiter, lane, STEP_DEADLINE, || provider.ensure(&request)).await;
+    let EnsureResponse { change, resource } = ensured?;
+    Ok(Effect::Ensured(Box::new(resource), change))
 }
 
-/// Removes a resource. The machine of a node that is `replaced` only while the lock file says so: after that, what is at its path is
-/// the next one.
+/// Deletes a resource. The machine of a `replaced` node is deleted only while the lock file still marks the
+/// replacement, because afterwards its path refers to the new machine.
 async fn remove(
     engine: &Engine,
-    pace: Arc<Pace>,
+    rate_limiter: Arc<RateLimiter>,
     path: ResourcePath,
     replaced: Option<NodeName>,
-) -> Result<Effect, Failed> {
-    let provider = engine.sites.of(&path).ok_or_else(|| no_site(&path))?;
+) -> Result<Effect, StepError> {
+    let provider = engine.sites.provider_for(&path).ok_or_else(|| no_site(&path))?;
     let lane = (path.site.clone(), None);
     let remove = || async {
         match &replaced {
-            Some(node) if !begin_replacement(engine, node).await? => Ok(Removed::Absent),
+            Some(node) if !begin_replacement(engine, node).await? => Ok(RemoveOutcome::Absent),
             _ => provider.remove(&path).await,
         }
     };
-    let removed = call(engine, &pace, lane, REMOVE_DEADLINE, remove).await?;
+    let removed = call(engine, &rate_limiter, lane, REMOVE_DEADLINE, remove).await?;
     Ok(Effect::Removed(path, removed))
 }
 
@@ -285,16 +301,21 @@ fn no_site(path: &ResourcePath) -> Failure {
     Failure::new(FailureClass::Invalid, message)
 }
 
-/// A node and where it is reached, once its machine has an address.
-pub fn reach(name: &NodeName, node: &DesiredNode, desired: &Desired, observed: &Observed) -> Option<Reach> {
+/// Returns the endpoint of a node, or `None` until its machine has an address.
+pub fn reach(
+    name: &NodeName,
+    node: &DesiredNode,
+    desired: &Desired,
+    observed: &Observed,
+) -> Option<NodeEndpoint> {
     let machine = observed.resources.get(&node.machine)?.machine.as_ref()?;
     let existing = match desired.resources.get(&node.machine) {
         Some(ResourceSpec::Machine(spec)) => spec.existing.clone(),
-        _ => desired.lent.get(&node.machine).cloned(),
+        _ => desired.undeclared_hosts.get(&node.machine).cloned(),
     };
     let peer = Peer { name: name.clone(), address: machine.address? };
     let address = machine.public_address.or(machine.address)?;
-    Some(Reach { peer, role: node.role, address, existing })
+    Some(NodeEndpoint { peer, role: node.role, address, existing })
 }
 
 fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result<Enrollment, Failure> {
@@ -305,7 +326,7 @@ fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result
     };
     let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
     let masters = masters.filter_map(|(name, node)| Some(self::reach(name, node, desired, observed)?.peer));
-    Ok(Enrollment { reach, masters: masters.collect(), agent: desired.agent.clone() })
+    Ok(Enrollment { endpoint: reach, masters: masters.collect(), agent: desired.agent.clone() })
 }
 
 fn enroll<'e>(
@@ -336,32 +357,23 @@ fn readmit<'e>(
     .boxed()
 }
 
-async fn fill(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -> Result<Effect, Failure> {
+async fn upload(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -> Result<Effect, Failure> {
     let total = blobs.iter().map(|blob| blob.size).sum();
-    let (sent, told) = (AtomicU64::new(0), AtomicU64::new(0));
+    let (sent, reported) = (AtomicU64::new(0), AtomicU64::new(0));
     let progress = |bytes: u64| {
         let done = sent.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        // A word every eighth of the way is enough for people and small for the journal.
-        if done.saturating_sub(told.load(Ordering::Relaxed)) >= total / 8 {
-            told.store(done, Ordering::Relaxed);
-            engine.events.say(What::StepProgress { id: id.clone(), done, total });
+        // Report every eighth of the total, which keeps the journal small.
+        if done.saturating_sub(reported.load(Ordering::Relaxed)) >= total / 8 {
+            reported.store(done, Ordering::Relaxed);
+            engine.events.emit(EventKind::StepProgress { id: id.clone(), done, total });
         }
     };
-    engine.fleet.fill(&node, &blobs, &progress).await?;
-    Ok(Effect::Filled(node, blobs))
+    engine.fleet.upload(&node, &blobs, &progress).await?;
+    Ok(Effect::Uploaded(node, blobs))
 }
 
 /// Writes a change to the lock file, and reconciles it with what another run may have written first.
 async fn record(engine: &Engine, mut change: StateChange) -> Result<Effect, Failure> {
-    let skipped = match change {
-        StateChange::SetBootstrapNode { .. } => planted!(FounderUnpinned),
-        StateChange::SetMembers { .. } => planted!(CharterUnpinned),
-        StateChange::ClearLifecycle(_) => planted!(ReplacedForEver),
-        _ => false,
-    };
-    if skipped {
-        return Ok(Effect::Recorded(change, String::new()));
-    }
     let stored = engine.project.change_state(change.clone()).await?;
     let outcome = match &mut change {
         StateChange::SetBootstrapNode { component, node, .. } => {
@@ -370,18 +382,18 @@ async fn record(engine: &Engine, mut change: StateChange) -> Result<Effect, Fail
         }
         StateChange::SetMembers { component, members } => {
             if stored.members().get(&*component) != Some(&*members) {
-                let message = format!("another run has changed the members of {component} meanwhile");
-                let hint = "run it again: it goes on from what that one has done";
+                let message = format!("another run changed the members of {component} concurrently");
+                let hint = "run the command again; it continues from the other run's changes";
                 return Err(Failure::new(FailureClass::Denied, message).with_hint(hint));
             }
             match &members.change {
-                Some(pending) => format!("{} is asked", pending.asked),
-                None => format!("{} members", members.seats.len()),
+                Some(pending) => format!("requested on {}", pending.executor),
+                None => format!("{} members", members.members.len()),
             }
         }
-        StateChange::EndRestore { .. } => "it is whole".to_owned(),
-        StateChange::RestartRestore { .. } => "another one founds it".to_owned(),
-        StateChange::ClearLifecycle(_) => "another is made".to_owned(),
+        StateChange::EndRestore { .. } => "restore complete".to_owned(),
+        StateChange::RestartRestore { .. } => "restarting from another master".to_owned(),
+        StateChange::ClearLifecycle(_) => "ready for the new machine".to_owned(),
         _ => "recorded".to_owned(),
     };
     Ok(Effect::Recorded(change, outcome))
@@ -400,76 +412,83 @@ async fn renew(
     address: IpAddr,
 ) -> Result<Effect, Failure> {
     let undeclared = || Failure::new(FailureClass::Invalid, format!("{node} is not declared"));
-    let known = engine.project.renew(&node, role.ok_or_else(undeclared)?, address).await?;
-    Ok(Effect::Renewed(node, known))
+    let node_keys = engine.project.renew(&node, role.ok_or_else(undeclared)?, address).await?;
+    Ok(Effect::Renewed(node, node_keys))
 }
 
-async fn turn_keys(engine: &Engine, from: Stage, nodes: Vec<NodeName>) -> Result<Effect, Failure> {
-    engine.project.turn_keys(from, &nodes).await.map(Effect::Turned)
+async fn advance_rotation(
+    engine: &Engine,
+    from: RotationStage,
+    nodes: Vec<NodeName>,
+) -> Result<Effect, Failure> {
+    engine.project.advance_rotation(from, &nodes).await.map(Effect::RotationAdvanced)
 }
 
-/// Takes back that a node leaves.
-async fn stay(engine: &Engine, node: NodeName) -> Result<Effect, Failure> {
-    if engine.fleet.leave(&node, Leave::Stay).await?.members == 0 {
-        let message = "it had left before it was declared again, and takes no workload any more";
-        let hint = format!("`castrum node replace {node}` gives it another machine");
+/// Cancels the decommissioning of a node.
+async fn cancel_decommission(engine: &Engine, node: NodeName) -> Result<Effect, Failure> {
+    if engine.fleet.decommission(&node, DecommissionStep::Cancel).await?.members == 0 {
+        let message =
+            "the node was decommissioned before it was declared again, and no longer accepts workloads";
+        let hint = format!("run `castrum node replace {node}` to give it a new machine");
         return Err(Failure::new(FailureClass::Denied, message).with_hint(hint));
     }
     let change = StateChange::ClearLifecycle(node);
     engine.project.change_state(change.clone()).await?;
-    Ok(Effect::Recorded(change, "it takes workload again".to_owned()))
+    Ok(Effect::Recorded(change, "accepting workloads again".to_owned()))
 }
 
-/// Sees a node off. What runs on one that is drained is waited for, as long as the limit says and nobody asks to stop.
-async fn see_off(
+/// Decommissions a node. For a drain, waits for its workloads to stop until the timeout expires or the run is
+/// cancelled.
+async fn decommission(
     engine: &Engine,
     node: NodeName,
-    leave: Leave,
+    leave: DecommissionStep,
     replaced: bool,
-    patience_ms: u64,
+    timeout_ms: u64,
 ) -> Result<Effect, Failure> {
-    let begun = engine.clock.now();
+    let started_at = engine.clock.now();
     loop {
-        // It is written down before masters are asked. Where another run is done with it, they would take the next machine for it.
+        // Record the replacement before calling the masters. If another run has already completed it, they
+        // would decommission the new machine.
         if replaced && !begin_replacement(engine, &node).await? {
-            return Ok(Effect::SeenOff(node, Parting::Gone));
+            return Ok(Effect::Decommissioned(node, DecommissionStage::Removed));
         }
-        let left = engine.fleet.leave(&node, leave).await?;
-        if leave == Leave::Cordon {
-            return Ok(Effect::SeenOff(node, Parting::Cordoned));
+        let left = engine.fleet.decommission(&node, leave).await?;
+        if leave == DecommissionStep::Cordon {
+            return Ok(Effect::Decommissioned(node, DecommissionStage::Cordoned));
         }
         let now = engine.clock.now();
         if left.members == 0 {
-            return Ok(Effect::SeenOff(node, Parting::Gone));
-        } else if now.since(begun) >= patience_ms {
-            return Ok(Effect::SeenOff(node, Parting::Lingers(left.workload)));
+            return Ok(Effect::Decommissioned(node, DecommissionStage::Removed));
+        } else if now.since(started_at) >= timeout_ms {
+            return Ok(Effect::Decommissioned(node, DecommissionStage::DrainTimedOut(left.workload)));
         } else if engine.cancel.is_set() {
-            let message = format!("{} of its tasks had not ended", left.workload);
+            let message = format!("interrupted with {} tasks still running", left.workload);
             return Err(Failure::new(FailureClass::NotReady, message));
         }
         tokio::select! {
             biased;
             () = engine.cancel.wait() => {}
-            () = engine.clock.sleep_until(now.plus(LEAVE_AGAIN_MS)) => {}
+            () = engine.clock.sleep_until(now.plus(DECOMMISSION_POLL_MS)) => {}
         }
     }
 }
 
-async fn publish(engine: &Engine, steps: Vec<(StepId, Publication)>) -> Vec<Done> {
+async fn publish(engine: &Engine, steps: Vec<(StepId, Publication)>) -> Vec<StepResult> {
     let (ids, publications): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
     let answer = engine.fleet.publish(&publications).await;
     let ended = ids.into_iter().zip(publications).map(|(step, publication)| {
         let result = match &answer {
             Err(failure) => Err(failure.clone().into()),
             Ok(refused) => match refused.get(&publication.manifest.node) {
-                // Somebody else published meanwhile: the next plan is made against what they did.
+                // Another run published in the meantime. The next plan starts from its manifest.
                 Some(reason) => {
                     Err(Failure::new(FailureClass::NotReady, format!("refused: {reason}")).into())
                 }
                 None => Ok(Effect::Published(publication)),
             },
         };
-        Done { step, result }
+        StepResult { step, result }
     });
     ended.collect()
 }

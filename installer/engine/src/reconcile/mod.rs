@@ -1,14 +1,14 @@
 //! The reconcile loop: observe, plan, execute the steps that are ready, and repeat.
 //!
 //! ```text
-//!            ┌────────────── a step ended · a node spoke · a deadline came ──────────────┐
-//!            ▼                                                                           │
-//! observe ─▶ plan ─▶ start each step that is not under way ─▶ wait for whichever is first┘
+//!            ┌───────── a step finished, a node reported, or a deadline passed ─────────┐
+//!            ▼                                                                          │
+//! observe ─▶ plan ─▶ start each step that is not running ─▶ wait for the first event ───┘
 //!              │
-//!              └─ nothing to do and nothing awaited ─▶ observe once more ─▶ still so: the run has ended
+//!              └─ no steps and no waits ─▶ observe again ─▶ still none: the run ends
 //! ```
 //!
-//! Decisions are made in `plan`; here they are only carried out. This is the one place that retries.
+//! The planner makes all decisions; this module only executes them. Failed steps are retried only here.
 
 mod contention;
 mod destroy;
@@ -30,15 +30,14 @@ use std::sync::Arc;
 use castrum_config::render::RenderError;
 use castrum_model::manifest::Peer;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_model::planted;
-use castrum_model::wire::Published;
+use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, DesiredNode};
-use castrum_planner::event::What;
-use castrum_planner::history::Waiting;
-use castrum_planner::observed::{Failed as StepFailed, Observed};
-use castrum_planner::plan::{Action, Debt, Plan, Progress, Step, StepId};
+use castrum_planner::event::EventKind;
+use castrum_planner::history::WaitTracker;
+use castrum_planner::observed::{FailedAttempt as StepFailed, Observed};
+use castrum_planner::plan::{Action, Plan, PlanFailure, Progress, Step, StepId};
 use castrum_planner::planner::Planner;
-use castrum_provider::{Change, Clock, Fleet, News, PowerState, Reach, ResourceSeen};
+use castrum_provider::{Change, Clock, Fleet, FleetEvent, NodeEndpoint, ObservedResource, PowerState};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
@@ -46,28 +45,28 @@ use tokio::time::Instant;
 use crate::cancel::Cancel;
 use crate::events::{Events, Listener};
 use castrum_planner::lock::ClusterState;
-use contention::Others;
+use contention::Contention;
 pub use execute::reach;
-use execute::{Done, Effect, Failed, Job};
-pub use execute::{ProjectPort, Tickets};
+use execute::{Effect, Job, StepError, StepResult};
+pub use execute::{ProjectPort, UserDataByNode};
 pub use noop::Noop;
 pub use project::TrustedProject;
 pub use provider_guard::identity_mismatch;
-use rate_limit::Pace;
+use rate_limit::RateLimiter;
 pub use sites::Sites;
 
 /// How a run ended.
 #[derive(Debug)]
 pub struct Outcome {
-    /// How far the cluster is; `None` if the run was interrupted.
+    /// The progress of the cluster. `None` if the run was interrupted.
     pub progress: Option<Progress>,
     /// The last plan.
     pub plan: Plan,
-    /// The world as it was last seen.
+    /// The last observation.
     pub observed: Observed,
 }
 
-/// Why a run could not go on.
+/// An error that aborts a run.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// A component cannot be rendered.
@@ -75,29 +74,29 @@ pub enum EngineError {
     Render(#[from] RenderError),
 }
 
-/// Everything that a run touches the world through.
+/// The interfaces through which a run performs all its I/O.
 pub struct Engine {
     /// The providers.
     pub sites: Sites,
     /// The nodes.
     pub fleet: Arc<dyn Fleet>,
-    /// The time.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// What only the project has: tokens, and the lock file.
+    /// Access to join tokens and the lock file.
     pub project: Arc<dyn ProjectPort>,
-    /// Who is told.
+    /// The sink for progress events.
     pub events: Events,
-    /// Whether somebody asked to stop.
+    /// The cancellation token.
     pub cancel: Cancel,
 }
 
-/// News that come within this time are planned together.
-const GATHER_MS: u64 = 20;
-/// A run in which nothing moves goes on for this long after the last deadline that there may have been.
+/// Updates that arrive within this window are planned together.
+const DEBOUNCE_MS: u64 = 20;
+/// How long a run without progress continues after the longest configured timeout.
 const STALL_MS: u64 = 60_000;
-/// Clocks go apart by less than this.
-const SLEPT_MS: u128 = 10_000;
-/// While nothing happens, what is awaited is said this often.
+/// If the wall clock gets ahead of the monotonic clock by more than this, the machine was suspended.
+const SUSPEND_THRESHOLD_MS: u128 = 10_000;
+/// How often a waiting run reports what it is waiting for.
 const HEARTBEAT_MS: u64 = 10_000;
 
 impl Engine {
@@ -108,99 +107,111 @@ impl Engine {
         clock: Arc<dyn Clock>,
         listener: Option<Box<dyn Listener>>,
     ) -> Self {
-        let events = Events::new("look", Arc::clone(&clock), listener.into_iter().collect());
+        let events = Events::new("observe", Arc::clone(&clock), listener.into_iter().collect());
         Self { sites, fleet, clock, project: Arc::new(Noop), events, cancel: Cancel::new().1 }
     }
 
-    /// Takes in what is heard until something is, or until `until`.
-    async fn hear(&self, observed: &mut Observed, until: Timestamp) {
-        let mut heard: BTreeSet<NodeName> = observed.nodes.keys().cloned().collect();
+    /// Waits for the next fleet updates and applies them. Gives up at `until`.
+    async fn receive_updates(&self, observed: &mut Observed, until: Timestamp) {
+        let mut reporting: BTreeSet<NodeName> = observed.nodes.keys().cloned().collect();
         let news = tokio::select! {
             biased;
-            news = self.fleet.news() => news,
+            news = self.fleet.next_events() => news,
             () = self.clock.sleep_until(until) => return,
         };
-        self.learn(observed, news, &mut heard);
+        self.apply_updates(observed, news, &mut reporting);
     }
 
-    /// Goes on until nothing is left to do, nothing more can be done, or somebody asks to stop.
+    /// Reconciles until the cluster converges, cannot progress, or the run is cancelled.
     pub async fn converge(&self, mut desired: Desired) -> Result<Outcome, EngineError> {
         let mut observed = self.observe_for_run(&desired).await;
         observed.listening_since = Some(self.clock.now());
         let mut run = Run::new(self);
-        run.heard.extend(
-            observed.nodes.iter().filter(|(_, seen)| seen.heard.is_some()).map(|(name, _)| name.clone()),
+        run.reporting.extend(
+            observed
+                .nodes
+                .iter()
+                .filter(|(_, current)| current.heartbeat.is_some())
+                .map(|(name, _)| name.clone()),
         );
         let mut planner = Planner::default();
         let mut confirmed = false;
         let (mut last, mut awake) = (self.clock.now(), Instant::now());
         loop {
             let now = self.clock.now();
-            // While this machine slept, nobody was heard, and nobody was silent for that.
-            let slept = u128::from(now.since(last)) > awake.elapsed().as_millis() + SLEPT_MS;
+            // Time that this machine spent suspended must not count towards heartbeat timeouts.
+            let slept = u128::from(now.since(last)) > awake.elapsed().as_millis() + SUSPEND_THRESHOLD_MS;
             observed.listening_since = observed.listening_since.map(|since| if slept { now } else { since });
             (last, awake) = (now, Instant::now());
             forget_former_keys(&mut desired, &std::mem::take(&mut observed.admitted));
-            let seen = desired.as_seen(&observed);
-            observed.await_agents(seen.nodes.iter().map(|(name, node)| (name, &node.machine)), now);
-            if std::mem::take(&mut run.moved) {
-                self.fleet.reach(reaches(&seen, &observed));
+            let current = desired.adjusted_to(&observed);
+            observed.await_agents(current.nodes.iter().map(|(name, node)| (name, &node.machine)), now);
+            if std::mem::take(&mut run.endpoints_changed) {
+                self.fleet.set_endpoints(endpoints(&current, &observed));
             }
-            observed.giving = run.giving().collect();
-            let mut plan = planner.plan(&seen, &observed, now)?;
-            run.waiting.note(&mut plan);
-            run.tell(&plan);
+            observed.publishing = run.publishing().collect();
+            let mut plan = planner.plan(&current, &observed, now)?;
+            run.waiting.track(&mut plan);
+            run.report(&plan);
             if !self.cancel.is_set() {
-                run.start(&plan, &seen, &desired.state, &observed).await;
+                run.start(&plan, &current, &desired.state, &observed).await;
             }
             if run.jobs.is_empty() {
                 let ended = plan.progress() != Progress::Pending;
-                if self.cancel.is_set() || (ended && (confirmed || planted!(NoSecondLook))) {
+                if self.cancel.is_set() || (ended && confirmed) {
                     let progress = (!self.cancel.is_set()).then(|| plan.progress());
                     return Ok(Outcome { progress, plan, observed });
                 }
                 if ended {
-                    run.look_again(&mut observed, &desired).await;
-                    (confirmed, run.moved) = (true, true);
+                    run.refresh(&mut observed, &desired).await;
+                    (confirmed, run.endpoints_changed) = (true, true);
                     continue;
                 }
                 if plan.steps.is_empty() && (plan.wake_at.is_none() || run.is_stalled(&desired)) {
-                    // Nothing is under way, and nothing has a deadline or has moved for longer than any: no use waiting.
+                    // No step is running, and either nothing has a deadline or the run has stalled. Waiting
+                    // cannot help.
                     return Ok(Outcome { progress: Some(Progress::Partial), plan, observed });
                 }
             }
             confirmed = false;
             run.wait(&plan, &mut observed, &mut desired).await;
-            run.look_after_others(&mut observed, &desired).await;
+            run.refresh_on_contention(&mut observed, &desired).await;
         }
     }
 
-    /// Takes in what is new. Whether a node was heard for the first time, or came to another phase.
-    fn learn(&self, observed: &mut Observed, news: Vec<News>, heard: &mut BTreeSet<NodeName>) -> bool {
+    /// Applies fleet updates to `observed`. Returns whether a node reported for the first time or a component
+    /// changed phase.
+    fn apply_updates(
+        &self,
+        observed: &mut Observed,
+        updates: Vec<FleetEvent>,
+        reporting: &mut BTreeSet<NodeName>,
+    ) -> bool {
         let now = self.clock.now();
-        let mut moved = false;
-        for item in news {
+        let mut progressed = false;
+        for item in updates {
             match item {
-                News::Status(status, age_ms) => {
+                FleetEvent::Status(status, age_ms) => {
                     let node = status.node.clone();
-                    let before = observed.nodes.get(&node).and_then(|seen| seen.heard.clone());
+                    let before = observed.nodes.get(&node).and_then(|current| current.heartbeat.clone());
                     let phases: Vec<_> = status
                         .components
                         .iter()
                         .map(|(name, component)| (name.clone(), component.phase, component.note.clone()))
                         .collect();
-                    if !observed.hear(*status, age_ms, now) {
+                    if !observed.record_status(*status, age_ms, now) {
                         continue;
                     }
-                    if heard.insert(node.clone()) {
-                        moved = true;
-                        self.events.say(What::NodeHeard { node: node.clone() });
+                    if reporting.insert(node.clone()) {
+                        progressed = true;
+                        self.events.emit(EventKind::NodeReachable { node: node.clone() });
                     }
                     for (component, phase, note) in phases {
-                        let known = before.as_ref().and_then(|heard| heard.status.components.get(&component));
+                        let known =
+                            before.as_ref().and_then(|reporting| reporting.status.components.get(&component));
                         if known.is_none_or(|known| known.phase != phase) {
-                            moved = true;
-                            self.events.say(What::ComponentPhase {
+                            progressed = true;
+                            self.events.emit(EventKind::ComponentPhase {
                                 node: node.clone(),
                                 component,
                                 phase,
@@ -209,135 +220,143 @@ impl Engine {
                         }
                     }
                 }
-                News::Published(node, published) => observed.published(&node, published, now),
-                News::Holds(manifest) => observed.holds(&manifest),
-                News::Admitted(node) => {
+                FleetEvent::Published(node, published) => observed.record_published(&node, published, now),
+                FleetEvent::MasterManifest(manifest) => observed.record_master_manifest(&manifest),
+                FleetEvent::Admitted(node) => {
                     observed.admitted.insert(node.clone());
-                    self.events.say(What::NodeAdmitted { node });
+                    self.events.emit(EventKind::NodeJoined { node });
                 }
-                News::Refused(node, reason) => self.events.say(What::NodeRefused { node, reason }),
+                FleetEvent::Refused(node, reason) => {
+                    self.events.emit(EventKind::NodeRefused { node, reason });
+                }
             }
         }
-        moved
+        progressed
     }
 }
 
-/// A certificate of the machine before does not fit the key of the one that joins under its name.
+/// Drops the certificates of nodes that are joining with a new machine, because they do not match the new
+/// key.
 fn forget_former_keys(desired: &mut Desired, joining: &BTreeSet<NodeName>) {
     if joining.iter().any(|node| desired.keys.nodes.contains_key(node)) {
-        *desired = desired.clone().with_keys(desired.keys.without(joining));
+        *desired = desired.clone().with_keys(desired.keys.without_nodes(joining));
     }
 }
 
-/// Where nodes are reached. Contact to a master that is off or paused would only be waited for.
-pub fn reaches(desired: &Desired, observed: &Observed) -> Vec<Reach> {
+/// Returns the endpoints of all nodes. Skips masters that are off or paused, because connecting would only
+/// time out.
+pub fn endpoints(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoint> {
     let on = |node: &DesiredNode| observed.resources.get(&node.machine).is_some_and(is_on);
     let nodes = desired.nodes.iter().filter(|(_, node)| node.role != Role::Master || on(node));
     let declared = nodes.filter_map(|(name, node)| execute::reach(name, node, desired, observed));
-    declared.chain(leaving(desired, observed)).collect()
+    declared.chain(undeclared_members(desired, observed)).collect()
 }
 
-/// Masters that are not declared any more, and are members still: how they are is to be known until they are expelled.
-fn leaving(desired: &Desired, observed: &Observed) -> Vec<Reach> {
-    let seated: BTreeSet<&NodeName> =
-        desired.state.members().values().flat_map(|charter| charter.seats.keys()).collect();
-    let seen = |name: &NodeName| {
-        let mut seen = observed.resources.values().filter(|seen| is_on(seen));
-        seen.find(|seen| seen.path.kind == ResourceKind::Machine && seen.path.name == name.as_str())
+/// The endpoints of masters that are no longer declared but are still members. Their status is needed until
+/// they are removed.
+fn undeclared_members(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoint> {
+    let members: BTreeSet<&NodeName> =
+        desired.state.members().values().flat_map(|list| list.members.keys()).collect();
+    let current = |name: &NodeName| {
+        let mut current = observed.resources.values().filter(|current| is_on(current));
+        current
+            .find(|current| current.path.kind == ResourceKind::Machine && current.path.name == name.as_str())
     };
     let reach = |name: &NodeName| {
-        let seen = seen(name)?;
-        let machine = seen.machine.as_ref()?;
+        let current = current(name)?;
+        let machine = current.machine.as_ref()?;
         let peer = Peer { name: name.clone(), address: machine.address? };
         let address = machine.public_address.or(machine.address)?;
-        let existing = desired.lent.get(&seen.path).cloned();
-        Some(Reach { peer, role: Role::Master, address, existing })
+        let existing = desired.undeclared_hosts.get(&current.path).cloned();
+        Some(NodeEndpoint { peer, role: Role::Master, address, existing })
     };
-    seated.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(reach).collect()
+    members.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(reach).collect()
 }
 
-fn is_on(seen: &ResourceSeen) -> bool {
-    seen.machine.as_ref().is_some_and(|machine| machine.power == PowerState::On)
+fn is_on(current: &ObservedResource) -> bool {
+    current.machine.as_ref().is_some_and(|machine| machine.power == PowerState::On)
 }
 
-/// What is under way in one run.
+/// The mutable state of one run.
 struct Run<'e> {
     engine: &'e Engine,
     jobs: FuturesUnordered<Job<'e>>,
-    pace: Arc<Pace>,
-    under_way: BTreeSet<StepId>,
-    heard: BTreeSet<NodeName>,
-    told_debt: Vec<Debt>,
-    waiting: Waiting,
-    told_at: Timestamp,
-    /// When a step last ended, or a component last came to another phase.
-    moved_at: Timestamp,
-    /// Whether some machine was made or changed since the fleet was told where nodes are.
-    moved: bool,
-    /// When this run last made, changed or removed each resource.
+    rate_limiter: Arc<RateLimiter>,
+    running: BTreeSet<StepId>,
+    reporting: BTreeSet<NodeName>,
+    reported_failures: Vec<PlanFailure>,
+    waiting: WaitTracker,
+    reported_at: Timestamp,
+    /// When a step last finished or a component last changed phase.
+    progressed_at: Timestamp,
+    /// Whether a machine was created or changed since the fleet last received the endpoints.
+    endpoints_changed: bool,
+    /// When this run last created, changed or deleted each resource.
     touched: BTreeMap<ResourcePath, Timestamp>,
-    others: Others,
+    contention: Contention,
 }
 
 impl<'e> Run<'e> {
     fn new(engine: &'e Engine) -> Self {
-        let told_at = engine.clock.now();
-        let (jobs, under_way, heard) = (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
-        let (moved_at, pace) = (told_at, Arc::default());
-        let (told_debt, waiting) = (Vec::new(), Waiting::default());
-        let (moved, touched, others) = (true, BTreeMap::new(), Others::default());
+        let reported_at = engine.clock.now();
+        let (jobs, running, reporting) = (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
+        let (progressed_at, rate_limiter) = (reported_at, Arc::default());
+        let (reported_failures, waiting) = (Vec::new(), WaitTracker::default());
+        let (endpoints_changed, touched, contention) = (true, BTreeMap::new(), Contention::default());
         Self {
             engine,
             jobs,
-            pace,
-            under_way,
-            heard,
-            told_debt,
+            rate_limiter,
+            running,
+            reporting,
+            reported_failures,
             waiting,
-            told_at,
-            moved_at,
-            moved,
+            reported_at,
+            progressed_at,
+            endpoints_changed,
             touched,
-            others,
+            contention,
         }
     }
 
-    /// Takes in what was heard meanwhile: whoever spoke while something else was waited for was not silent.
+    /// Applies queued fleet updates, so that a node that reported during another wait does not count as
+    /// unreachable.
     fn catch_up(&mut self, observed: &mut Observed) {
-        while let Some(items) = self.engine.fleet.news().now_or_never() {
-            self.learn(items, observed);
+        while let Some(items) = self.engine.fleet.next_events().now_or_never() {
+            self.apply_updates(items, observed);
         }
     }
 
-    /// Whether nothing has moved for longer than anything is waited for.
+    /// Whether the run has made no progress for longer than the longest timeout.
     fn is_stalled(&self, desired: &Desired) -> bool {
-        let own = desired.state.cordons().values().filter_map(|pinned| pinned.patience_seconds);
-        let longest = own.fold(desired.limits.longest_seconds(), u32::max);
-        self.engine.clock.now().since(self.moved_at) > u64::from(longest) * 1000 + STALL_MS
+        let own = desired.state.cordons().values().filter_map(|pinned| pinned.timeout_seconds);
+        let longest = own.fold(desired.limits.longest_wait_seconds(), u32::max);
+        self.engine.clock.now().since(self.progressed_at) > u64::from(longest) * 1000 + STALL_MS
     }
 
-    fn tell(&mut self, plan: &Plan) {
-        for debt in &plan.debt {
-            if !self.told_debt.iter().any(|told| told.subject == debt.subject) {
-                self.engine.events.say(What::SetAside { debt: debt.clone() });
-                self.told_debt.push(debt.clone());
+    fn report(&mut self, plan: &Plan) {
+        for failure in &plan.failures {
+            if !self.reported_failures.iter().any(|reported| reported.subject == failure.subject) {
+                self.engine.events.emit(EventKind::MarkedFailed { failure: failure.clone() });
+                self.reported_failures.push(failure.clone());
             }
         }
         let now = self.engine.clock.now();
-        if now.since(self.told_at) >= HEARTBEAT_MS && !plan.blocked.is_empty() {
-            self.told_at = now;
-            self.engine.events.say(What::Waiting { blocked: plan.blocked.clone() });
+        if now.since(self.reported_at) >= HEARTBEAT_MS && !plan.blocked.is_empty() {
+            self.reported_at = now;
+            self.engine.events.emit(EventKind::Waiting { blocked: plan.blocked.clone() });
         }
     }
 
-    /// Starts the steps that are not under way; `stored` is the state without the replacements that are only inferred.
+    /// Starts the steps that are not running yet. `stored` is the state without the replacements that are
+    /// only inferred.
     async fn start(&mut self, plan: &Plan, desired: &Desired, stored: &ClusterState, observed: &Observed) {
-        let fresh = self.fresh(plan);
+        let fresh = self.claim_new_steps(plan);
         if fresh.is_empty() {
             return;
         }
-        let tickets = match self.engine.project.tickets(desired, observed, &fresh).await {
-            Ok(tickets) => tickets,
+        let user_data = match self.engine.project.user_data(desired, observed, &fresh).await {
+            Ok(user_data) => user_data,
             Err(failure) => {
                 for step in fresh {
                     self.jobs.push(execute::failed(step.id.clone(), failure.clone()));
@@ -345,65 +364,67 @@ impl<'e> Run<'e> {
                 return;
             }
         };
-        for job in execute::jobs(self.engine, &self.pace, fresh, desired, observed, tickets, stored) {
+        for job in execute::jobs(self.engine, &self.rate_limiter, fresh, desired, observed, user_data, stored)
+        {
             self.jobs.push(job);
         }
     }
 
-    fn fresh(&mut self, plan: &Plan) -> Vec<Step> {
+    fn claim_new_steps(&mut self, plan: &Plan) -> Vec<Step> {
         let mut fresh = Vec::new();
         for step in &plan.steps {
-            if !self.overtakes(step) && self.under_way.insert(step.id.clone()) {
+            if !self.has_earlier_publish(step) && self.running.insert(step.id.clone()) {
                 self.engine
                     .events
-                    .say(What::StepStarted { id: step.id.clone(), reason: step.reason.clone() });
+                    .emit(EventKind::StepStarted { id: step.id.clone(), reason: step.reason.clone() });
                 fresh.push(step.clone());
             }
         }
         fresh
     }
 
-    /// The nodes that a manifest is on its way to.
-    fn giving(&self) -> impl Iterator<Item = NodeName> {
-        self.under_way.iter().filter(|id| matches!(id, StepId::Publish { .. })).filter_map(StepId::node)
+    /// The nodes for which a manifest is being published.
+    fn publishing(&self) -> impl Iterator<Item = NodeName> {
+        self.running.iter().filter(|id| matches!(id, StepId::Publish { .. })).filter_map(StepId::node)
     }
 
-    /// A manifest waits for the one before it: sent at the same time, the newer could come first, and the older be refused.
-    fn overtakes(&self, step: &Step) -> bool {
+    /// Whether an earlier manifest for the same node is still being published. If the newer one arrived
+    /// first, the older one would be rejected.
+    fn has_earlier_publish(&self, step: &Step) -> bool {
         let Action::Publish { manifest, .. } = &step.action else { return false };
         let id = |generation| StepId::Publish { node: manifest.node.clone(), generation };
-        self.under_way.range(id(0)..=id(u64::MAX)).next().is_some()
+        self.running.range(id(0)..=id(u64::MAX)).next().is_some()
     }
 
-    /// Waits for whatever is first, and takes in all that came with it.
+    /// Waits for the first event, then processes everything else that is ready.
     async fn wait(&mut self, plan: &Plan, observed: &mut Observed, desired: &mut Desired) {
         let engine = self.engine;
         let wake = self.wake(plan);
         let mut effects = Vec::new();
         {
             let mut sleep = pin!(engine.clock.sleep_until(wake));
-            let mut news = pin!(engine.fleet.news());
-            // In this order and not by lot, so that a seed is enough to play a simulated run again.
+            let mut updates = pin!(engine.fleet.next_events());
+            // Poll in a fixed order, so that a simulated run is reproducible from its seed.
             tokio::select! {
                 biased;
-                () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.say(What::Interrupted),
-                Some(ended) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.take(ended, observed),
-                items = &mut news => self.learn(items, observed),
+                () = engine.cancel.wait(), if !engine.cancel.is_set() => engine.events.emit(EventKind::Interrupted),
+                Some(ended) = self.jobs.next(), if !self.jobs.is_empty() => effects = self.record_results(ended, observed),
+                items = &mut updates => self.apply_updates(items, observed),
                 () = &mut sleep => {}
             }
         }
-        engine.clock.sleep_until(engine.clock.now().plus(GATHER_MS)).await;
-        self.take_all(&mut effects, observed);
+        engine.clock.sleep_until(engine.clock.now().plus(DEBOUNCE_MS)).await;
+        self.collect_finished(&mut effects, observed);
         for effect in effects {
             apply(effect, observed, desired, engine.clock.now());
         }
         self.catch_up(observed);
     }
 
-    fn learn(&mut self, items: Vec<News>, observed: &mut Observed) {
-        self.note_others(&items, observed);
-        if self.engine.learn(observed, items, &mut self.heard) {
-            self.moved_at = self.engine.clock.now();
+    fn apply_updates(&mut self, items: Vec<FleetEvent>, observed: &mut Observed) {
+        self.count_foreign_manifests(&items, observed);
+        if self.engine.apply_updates(observed, items, &mut self.reporting) {
+            self.progressed_at = self.engine.clock.now();
         }
     }
 
@@ -412,26 +433,26 @@ impl<'e> Run<'e> {
         plan.wake_at.map_or(heartbeat, |at| at.min(heartbeat))
     }
 
-    /// Takes in every step that has ended by now. Without tokio's budget, which would let only some hundred of them end
-    /// between two plans.
-    fn take_all(&mut self, effects: &mut Vec<Effect>, observed: &mut Observed) {
+    /// Collects every finished step. Bypasses Tokio's cooperative budget, which would allow only about a
+    /// hundred per plan.
+    fn collect_finished(&mut self, effects: &mut Vec<Effect>, observed: &mut Observed) {
         while let Some(Some(ended)) = tokio::task::unconstrained(self.jobs.next()).now_or_never() {
-            effects.extend(self.take(ended, observed));
+            effects.extend(self.record_results(ended, observed));
         }
     }
 
-    /// Says how steps ended, and returns the effects of those that succeeded.
-    fn take(&mut self, ended: Vec<Done>, observed: &mut Observed) -> Vec<Effect> {
+    /// Reports the results of steps, and returns the effects of those that succeeded.
+    fn record_results(&mut self, ended: Vec<StepResult>, observed: &mut Observed) -> Vec<Effect> {
         let now = self.engine.clock.now();
-        self.moved_at = now;
+        self.progressed_at = now;
         let mut effects = Vec::new();
-        for Done { step, result } in ended {
-            self.under_way.remove(&step);
+        for StepResult { step, result } in ended {
+            self.running.remove(&step);
             match result {
                 Ok(effect) => {
-                    observed.succeeded(&step);
-                    self.engine.events.say(What::StepDone { id: step, outcome: effect.describe() });
-                    self.moved |= matches!(effect, Effect::Ensured(..));
+                    observed.record_success(&step);
+                    self.engine.events.emit(EventKind::StepDone { id: step, outcome: effect.describe() });
+                    self.endpoints_changed |= matches!(effect, Effect::Ensured(..));
                     self.touched.extend(effect.resource().map(|path| (path.clone(), now)));
                     effects.push(effect);
                 }
@@ -441,54 +462,56 @@ impl<'e> Run<'e> {
         effects
     }
 
-    fn failed(&self, id: StepId, failed: &Failed, observed: &mut Observed, now: Timestamp) {
-        let Failed { failure, late } = failed;
-        let times = observed.failed_at(&id, failure.at.as_deref());
-        let retry_at = retry::retry_at(failure, times, now).filter(|_| !late);
+    fn failed(&self, id: StepId, failed: &StepError, observed: &mut Observed, now: Timestamp) {
+        let StepError { failure, timed_out } = failed;
+        let times = observed.failure_count(&id, failure.operation.as_deref());
+        let retry_at = retry::retry_at(failure, times, now).filter(|_| !timed_out);
         let (message, hint) = (failure.message.clone(), failure.hint.clone());
-        let at = failure.at.clone();
-        observed.failed(&id, StepFailed { message: message.clone(), at, retry_at }, now);
-        self.engine.events.say(What::StepFailed { id, message, hint, retry_at });
+        let at = failure.operation.clone();
+        observed.record_failure(&id, StepFailed { message: message.clone(), call: at, retry_at }, now);
+        self.engine.events.emit(EventKind::StepFailed { id, message, hint, retry_at });
     }
 }
 
-/// Takes what a step did into the picture of the world.
+/// Applies the effect of a step to the observed and desired state.
 fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Timestamp) {
     match effect {
-        Effect::Ensured(seen, change) => {
-            if let (Change::Created, Ok(node)) = (change, seen.path.name.parse())
-                && seen.machine.is_some()
+        Effect::Ensured(current, change) => {
+            if let (Change::Created, Ok(node)) = (change, current.path.name.parse())
+                && current.machine.is_some()
             {
-                observed.made_anew(&node);
+                observed.record_recreation(&node);
                 forget_former_keys(desired, &[node].into());
             }
-            let was_on = observed.resources.get(&seen.path).is_some_and(is_on);
-            if let (false, true, Ok(node)) = (was_on, change != Change::Unchanged, seen.path.name.parse())
-                && seen.machine.is_some()
+            let was_on = observed.resources.get(&current.path).is_some_and(is_on);
+            if let (false, true, Ok(node)) = (was_on, change != Change::Unchanged, current.path.name.parse())
+                && current.machine.is_some()
             {
-                observed.switched_on(&node, now);
+                observed.record_power_on(&node, now);
             }
-            observed.saw(*seen);
+            observed.record_resource(*current);
         }
-        Effect::Removed(path, _) => observed.gone(&path),
+        Effect::Removed(path, _) => observed.record_deletion(&path),
         Effect::Enrolled(node) | Effect::Readmitted(node) => {
             observed.nodes.entry(node).or_default().enrolled_at = Some(now);
         }
-        Effect::Filled(node, blobs) => observed.filled(&node, blobs.into_iter().map(|blob| blob.digest)),
+        Effect::Uploaded(node, blobs) => {
+            observed.record_upload(&node, blobs.into_iter().map(|blob| blob.digest));
+        }
         Effect::Recorded(change, _) => desired.apply(change),
-        Effect::Renewed(node, known) => {
-            let keys = desired.keys.with(&node, known);
+        Effect::Renewed(node, node_keys) => {
+            let keys = desired.keys.with_certificate(&node, node_keys);
             *desired = desired.clone().with_keys(keys);
         }
-        Effect::Turned(keys) => *desired = desired.clone().with_keys(keys),
-        Effect::SeenOff(node, parting) => observed.seen_off(&node, parting),
+        Effect::RotationAdvanced(keys) => *desired = desired.clone().with_keys(keys),
+        Effect::Decommissioned(node, stage) => observed.record_decommission_stage(&node, stage),
         Effect::Published(publication) => {
             let manifest = &publication.manifest;
             let published =
-                Published { generation: manifest.generation, content: publication.content.clone() };
-            observed.published(&manifest.node, published, now);
-            observed.holds(manifest);
-            observed.opened(manifest);
+                ManifestVersion { generation: manifest.generation, content: publication.content.clone() };
+            observed.record_published(&manifest.node, published, now);
+            observed.record_master_manifest(manifest);
+            observed.record_enabled(manifest);
         }
     }
 }

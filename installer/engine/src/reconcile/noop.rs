@@ -4,36 +4,36 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use castrum_model::availability::{Leave, Left};
-use castrum_model::keys::{Keys, NodeKeys, Stage};
+use castrum_model::availability::{DecommissionProgress, DecommissionStep};
+use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Step;
-use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, News, Publication, Reach};
+use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
 
-use super::{ProjectPort, Tickets};
+use super::{ProjectPort, UserDataByNode};
 
-/// A fleet without nodes and a project that gives nothing away.
+/// A fleet and project port that reject every request.
 pub struct Noop;
 
 fn unsupported() -> Failure {
-    Failure::new(FailureClass::Unsupported, "this command talks to no nodes")
+    Failure::new(FailureClass::Unsupported, "this command does not connect to nodes")
 }
 
 #[async_trait]
 impl Fleet for Noop {
-    fn reach(&self, _: Vec<Reach>) {}
+    fn set_endpoints(&self, _: Vec<NodeEndpoint>) {}
 
-    async fn first_contact(&self) {}
+    async fn wait_for_first_contact(&self) {}
 
     async fn enroll(&self, _: &Enrollment) -> Result<(), Failure> {
         Err(unsupported())
     }
 
-    async fn fill(&self, _: &NodeName, _: &[Blob], _: &(dyn Fn(u64) + Send + Sync)) -> Result<(), Failure> {
+    async fn upload(&self, _: &NodeName, _: &[Blob], _: &(dyn Fn(u64) + Send + Sync)) -> Result<(), Failure> {
         Err(unsupported())
     }
 
@@ -41,18 +41,18 @@ impl Fleet for Noop {
         Err(unsupported())
     }
 
-    async fn leave(&self, _: &NodeName, _: Leave) -> Result<Left, Failure> {
+    async fn decommission(&self, _: &NodeName, _: DecommissionStep) -> Result<DecommissionProgress, Failure> {
         Err(unsupported())
     }
 
-    async fn news(&self) -> Vec<News> {
+    async fn next_events(&self) -> Vec<FleetEvent> {
         std::future::pending().await
     }
 }
 
 #[async_trait]
 impl ProjectPort for Noop {
-    async fn tickets(&self, _: &Desired, _: &Observed, _: &[Step]) -> Result<Tickets, Failure> {
+    async fn user_data(&self, _: &Desired, _: &Observed, _: &[Step]) -> Result<UserDataByNode, Failure> {
         Err(unsupported())
     }
 
@@ -60,11 +60,11 @@ impl ProjectPort for Noop {
         Err(unsupported())
     }
 
-    async fn renew(&self, _: &NodeName, _: Role, _: IpAddr) -> Result<NodeKeys, Failure> {
+    async fn renew(&self, _: &NodeName, _: Role, _: IpAddr) -> Result<NodeCertificate, Failure> {
         Err(unsupported())
     }
 
-    async fn turn_keys(&self, _: Stage, _: &[NodeName]) -> Result<Keys, Failure> {
+    async fn advance_rotation(&self, _: RotationStage, _: &[NodeName]) -> Result<PublicKeys, Failure> {
         Err(unsupported())
     }
 }

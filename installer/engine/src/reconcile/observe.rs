@@ -6,71 +6,74 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::{NodeName, ResourcePath, Timestamp};
-use castrum_planner::cluster::members::members_missed;
+use castrum_planner::cluster::members::missing_members;
 use castrum_planner::desired::Desired;
-use castrum_planner::event::What;
+use castrum_planner::event::EventKind;
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Blocked, Gate, Subject, WaitReason};
+use castrum_planner::plan::{Blocked, Condition, Subject, WaitReason};
 use futures_util::FutureExt as _;
 
-use super::{Engine, Run, reaches};
+use super::{Engine, Run, endpoints};
 
-/// Whoever has looked for so long does not look again.
-const LOOK_PATIENCE_MS: u64 = 60_000;
-/// A place that cannot be seen is looked at again, after these pauses, before it counts as blind: by whoever only looks,
-const LOOK_AGAIN_MS: [u64; 3] = [500, 1_500, 4_000];
-/// and by a run, which could do nothing there.
-pub(super) const RUN_LOOKS_AGAIN_MS: [u64; 9] = [500, 1_000, 2_000, 4_000, 8_000, 8_000, 8_000, 8_000, 8_000];
+/// The total time after which an observation is no longer retried.
+const OBSERVE_RETRY_BUDGET_MS: u64 = 60_000;
+/// The delays before retrying an unreachable site in a read-only command.
+const OBSERVE_RETRY_DELAYS_MS: [u64; 3] = [500, 1_500, 4_000];
+/// The same delays for a run, which retries longer because it can do nothing in an unobserved site.
+pub(super) const RUN_OBSERVE_RETRY_DELAYS_MS: [u64; 9] =
+    [500, 1_000, 2_000, 4_000, 8_000, 8_000, 8_000, 8_000, 8_000];
 
 impl Engine {
-    /// Looks at everything once: the places, and every master.
+    /// Observes all sites and masters once.
     pub async fn observe(&self, desired: &Desired) -> Observed {
         let mut observed = Observed::default();
-        self.look(&mut observed, &LOOK_AGAIN_MS).await;
-        self.ask_masters(observed, desired).await
+        self.observe_sites(&mut observed, &OBSERVE_RETRY_DELAYS_MS).await;
+        self.query_masters(observed, desired).await
     }
 
-    /// The same for whoever acts on it.
+    /// Like [`Self::observe`], but retries longer and confirms missing machines, because a run acts on the
+    /// result.
     pub async fn observe_for_run(&self, desired: &Desired) -> Observed {
         let mut observed = Observed::default();
-        self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
-        if self.awaits_machines(&missed(desired, &observed)).await {
-            self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
+        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
+        if self.wait_for_listings(&members_without_machine(desired, &observed)).await {
+            self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         }
-        self.ask_masters(observed, desired).await
+        self.query_masters(observed, desired).await
     }
 
-    async fn ask_masters(&self, mut observed: Observed, desired: &Desired) -> Observed {
-        self.fleet.reach(reaches(&desired.as_seen(&observed), &observed));
-        self.fleet.first_contact().await;
-        let mut heard = BTreeSet::new();
-        while let Some(news) = self.fleet.news().now_or_never() {
-            self.learn(&mut observed, news, &mut heard);
+    async fn query_masters(&self, mut observed: Observed, desired: &Desired) -> Observed {
+        self.fleet.set_endpoints(endpoints(&desired.adjusted_to(&observed), &observed));
+        self.fleet.wait_for_first_contact().await;
+        let mut reporting = BTreeSet::new();
+        while let Some(updates) = self.fleet.next_events().now_or_never() {
+            self.apply_updates(&mut observed, updates, &mut reporting);
         }
         observed
     }
 
-    pub(super) async fn look(&self, observed: &mut Observed, pauses: &[u64]) {
-        let begun = self.clock.now();
+    pub(super) async fn observe_sites(&self, observed: &mut Observed, pauses: &[u64]) {
+        let started_at = self.clock.now();
         let mut observation = self.sites.observe().await;
         for pause in pauses.iter().copied() {
-            let long = self.clock.now().since(begun) >= LOOK_PATIENCE_MS;
-            if observation.blind.is_empty() || self.cancel.is_set() || long {
+            let long = self.clock.now().since(started_at) >= OBSERVE_RETRY_BUDGET_MS;
+            if observation.unobserved.is_empty() || self.cancel.is_set() || long {
                 break;
             }
             self.clock.sleep_until(self.clock.now().plus(pause)).await;
             observation = self.sites.observe().await;
         }
         observed.taken_at = self.clock.now();
-        observed.resources = observation.seen;
-        observed.blind = observation.blind;
-        let (resources, blind) = (observed.resources.len(), observed.blind.len());
-        let heard = observed.nodes.values().filter(|node| node.heard.is_some()).count();
-        self.events.say(What::Looked { resources, heard, blind });
+        observed.resources = observation.resources;
+        observed.unobserved = observation.unobserved;
+        let (resources, unobserved) = (observed.resources.len(), observed.unobserved.len());
+        let reporting = observed.nodes.values().filter(|node| node.heartbeat.is_some()).count();
+        self.events.emit(EventKind::Refreshed { resources, reachable: reporting, unobserved });
     }
 
-    /// Gives the places their time to show the machines of members. Whether they are to be looked at again.
-    async fn awaits_machines(&self, missed: &BTreeSet<NodeName>) -> bool {
+    /// Waits for eventually consistent providers to list the machines of members. Returns whether to observe
+    /// again.
+    async fn wait_for_listings(&self, missed: &BTreeSet<NodeName>) -> bool {
         let (since, stale_ms) = (self.clock.now(), self.stale_ms());
         if missed.is_empty() || stale_ms == 0 {
             return false;
@@ -78,20 +81,20 @@ impl Engine {
         let wait = |node: &NodeName| Blocked {
             subject: Subject::Agent { node: node.clone() },
             waits_for: WaitReason::MachineListing { seconds: stale_ms.div_ceil(1000) },
-            gate: Gate::Machine,
+            condition: Condition::Machine,
             since,
-            last_seen: "it is a member, and no machine of it is shown".to_owned(),
+            last_seen: "it is a member, but the provider does not list its machine".to_owned(),
             node: Some(node.clone()),
-            by_debt: false,
+            stalled: false,
         };
-        self.events.say(What::Waiting { blocked: missed.iter().map(wait).collect() });
+        self.events.emit(EventKind::Waiting { blocked: missed.iter().map(wait).collect() });
         self.sleep_until(since.plus(stale_ms)).await;
         !self.cancel.is_set()
     }
 
-    /// How long what exists may go unseen.
+    /// The longest time for which any provider may not list an existing resource.
     pub(super) fn stale_ms(&self) -> u64 {
-        self.sites.abilities().values().map(|abilities| abilities.stale_ms).max().unwrap_or(0)
+        self.sites.capabilities().values().map(|capabilities| capabilities.stale_ms).max().unwrap_or(0)
     }
 
     pub(super) async fn sleep_until(&self, at: Timestamp) {
@@ -106,34 +109,36 @@ impl Engine {
 }
 
 impl Run<'_> {
-    /// Looks at the places again.
-    pub(super) async fn look_again(&mut self, observed: &mut Observed, desired: &Desired) {
-        let known = missed(desired, observed);
-        self.look(observed).await;
-        if self.engine.awaits_machines(&(&missed(desired, observed) - &known)).await {
-            self.look(observed).await;
+    /// Observes the sites again.
+    pub(super) async fn refresh(&mut self, observed: &mut Observed, desired: &Desired) {
+        let known = members_without_machine(desired, observed);
+        self.observe_sites(observed).await;
+        if self.engine.wait_for_listings(&(&members_without_machine(desired, observed) - &known)).await {
+            self.observe_sites(observed).await;
         }
     }
 
-    /// What this run touched so lately that its place may not show it yet stays as the run left it.
-    async fn look(&mut self, observed: &mut Observed) {
-        let (begun, mut left) = (self.engine.clock.now(), std::mem::take(&mut observed.resources));
-        self.engine.look(observed, &RUN_LOOKS_AGAIN_MS).await;
+    /// Observes the sites, but keeps this run's view of resources that it changed too recently for the
+    /// provider to list.
+    async fn observe_sites(&mut self, observed: &mut Observed) {
+        let (started_at, mut left) = (self.engine.clock.now(), std::mem::take(&mut observed.resources));
+        self.engine.observe_sites(observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         let sites = &self.engine.sites;
-        let stale_ms =
-            |path: &ResourcePath| sites.of(path).map_or(0, |provider| provider.abilities().stale_ms);
-        self.touched.retain(|path, at| begun.since(*at) < stale_ms(path));
+        let stale_ms = |path: &ResourcePath| {
+            sites.provider_for(path).map_or(0, |provider| provider.capabilities().stale_ms)
+        };
+        self.touched.retain(|path, at| started_at.since(*at) < stale_ms(path));
         for path in self.touched.keys() {
             match left.remove(path) {
-                Some(seen) => observed.saw(seen),
-                None => observed.gone(path),
+                Some(resource) => observed.record_resource(resource),
+                None => observed.record_deletion(path),
             }
         }
         self.catch_up(observed);
     }
 }
 
-/// A member that is to move is looked for where it is.
-fn missed(desired: &Desired, observed: &Observed) -> BTreeSet<NodeName> {
-    members_missed(&desired.as_seen(observed), observed).into_iter().cloned().collect()
+/// The members whose machine is not listed. A member that is due to move is checked at its current site.
+fn members_without_machine(desired: &Desired, observed: &Observed) -> BTreeSet<NodeName> {
+    missing_members(&desired.adjusted_to(observed), observed).into_iter().cloned().collect()
 }

@@ -6,61 +6,64 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_config::user_data::{BootDisk, disks};
-use castrum_model::keys::{Keys, NodeKeys, Stage};
+use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::Peer;
 use castrum_model::names::{Digest, NodeName, Role};
-use castrum_model::resource::{ResourceSeen, ResourceSpec};
+use castrum_model::resource::{ObservedResource, ResourceSpec};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Step};
 use castrum_provider::Failure;
 
-use super::{ProjectPort, Tickets};
-use crate::keyring::trust::{Boot, Trust};
+use super::{ProjectPort, UserDataByNode};
+use crate::keyring::trust::{BootConfigParams, Trust};
 use crate::state::Project;
 use crate::text::denied;
 
-/// The project as the engine needs it.
+/// A project with its open keyring.
 pub struct TrustedProject {
-    /// The keyring in use.
+    /// The cluster's keyring.
     pub trust: Arc<Trust>,
-    /// Where the lock file is.
+    /// The project that holds the lock file.
     pub project: Arc<Project>,
 }
 
 #[async_trait]
 impl ProjectPort for TrustedProject {
-    async fn tickets(
+    async fn user_data(
         &self,
         desired: &Desired,
         observed: &Observed,
         steps: &[Step],
-    ) -> Result<Tickets, Failure> {
+    ) -> Result<UserDataByNode, Failure> {
         let mut creates = BTreeMap::new();
         for step in steps {
             if let Action::Ensure(EnsureStep { create, joins, path, .. }) = &step.action
                 && let Some(node) = step.action.node()
-                && desired.nodes.get(&node).is_some_and(|wanted| wanted.boot_data && wanted.machine == *path)
+                && desired
+                    .nodes
+                    .get(&node)
+                    .is_some_and(|declared| declared.user_data && declared.machine == *path)
                 && (*create
                     || is_lost(observed.resources.get(path))
-                    || self.trust.is_offered(&node).map_err(|error| denied(&error))?)
+                    || self.trust.has_unused_token(&node).map_err(|error| denied(&error))?)
             {
                 creates.insert(node, *joins);
             }
         }
         if creates.is_empty() {
-            return Ok(Tickets::new());
+            return Ok(UserDataByNode::new());
         }
         let names: Vec<NodeName> = creates.keys().cloned().collect();
         let offered = self.trust.offer(&names).map_err(|error| denied(&error))?;
         let (masters, agent) = (masters(desired, observed), agent(desired, observed));
-        let tickets = offered.iter().map(|(node, (token, enrolment))| {
-            let boot = Boot {
+        let user_data = offered.iter().map(|(node, (token, enrollment))| {
+            let boot = BootConfigParams {
                 cluster: &desired.cluster,
                 node,
                 role: desired.nodes[node].role,
-                enrolment,
+                enrollment,
                 masters: masters.clone(),
                 agent,
             };
@@ -70,7 +73,7 @@ impl ProjectPort for TrustedProject {
                 self.trust.user_data(node, disks_of(node, desired, observed), token, config.as_ref()),
             )
         });
-        Ok(tickets.collect())
+        Ok(user_data.collect())
     }
 
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure> {
@@ -81,12 +84,12 @@ impl ProjectPort for TrustedProject {
         stored.map_err(|error| denied(&error))
     }
 
-    async fn renew(&self, node: &NodeName, role: Role, address: IpAddr) -> Result<NodeKeys, Failure> {
+    async fn renew(&self, node: &NodeName, role: Role, address: IpAddr) -> Result<NodeCertificate, Failure> {
         self.trust.renew(node, role, address).map_err(|error| denied(&error))
     }
 
-    async fn turn_keys(&self, from: Stage, nodes: &[NodeName]) -> Result<Keys, Failure> {
-        self.trust.turn_keys(from, nodes).map_err(|error| denied(&error))
+    async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure> {
+        self.trust.advance_rotation(from, nodes).map_err(|error| denied(&error))
     }
 }
 
@@ -98,9 +101,10 @@ fn disks_of(node: &NodeName, desired: &Desired, observed: &Observed) -> Vec<Boot
     }
 }
 
-/// Whether only traces of a machine are left, without its label: it will be made anew, whoever joined from it before.
-fn is_lost(seen: Option<&ResourceSeen>) -> bool {
-    seen.is_some_and(|seen| !seen.ready && seen.spec.is_none())
+/// Whether only unlabelled remnants of a machine exist. The machine is then re-created, even if it had
+/// joined.
+fn is_lost(resource: Option<&ObservedResource>) -> bool {
+    resource.is_some_and(|resource| !resource.ready && resource.spec.is_none())
 }
 
 fn masters(desired: &Desired, observed: &Observed) -> Vec<Peer> {
@@ -111,18 +115,21 @@ fn masters(desired: &Desired, observed: &Observed) -> Vec<Peer> {
         .collect()
 }
 
-/// The agent that a new machine begins with: masters give strangers only the one that they run, which may still be another than is
-/// wanted.
+/// Chooses the agent binary for a new machine. Masters serve unauthenticated peers only the agent that they
+/// run, which may not be the desired one yet.
 fn agent<'a>(desired: &'a Desired, observed: &'a Observed) -> &'a Digest {
     let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let heard = masters.filter_map(|(name, _)| observed.nodes.get(name)?.heard.as_ref());
-    given_to_strangers(&desired.agent.digest, heard.filter_map(|heard| heard.status.agent.as_ref()))
+    let heartbeats = masters.filter_map(|(name, _)| observed.nodes.get(name)?.heartbeat.as_ref());
+    downloadable_agent(
+        &desired.agent.digest,
+        heartbeats.filter_map(|heartbeats| heartbeats.status.agent.as_ref()),
+    )
 }
 
-fn given_to_strangers<'a>(wanted: &'a Digest, running: impl Iterator<Item = &'a Digest>) -> &'a Digest {
+fn downloadable_agent<'a>(desired: &'a Digest, running: impl Iterator<Item = &'a Digest>) -> &'a Digest {
     let mut running = running.peekable();
-    let first = running.peek().copied().unwrap_or(wanted);
-    if running.any(|agent| agent == wanted) { wanted } else { first }
+    let first = running.peek().copied().unwrap_or(desired);
+    if running.any(|agent| agent == desired) { desired } else { first }
 }
 
 #[cfg(test)]
@@ -132,24 +139,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_machine_begins_with_an_agent_that_some_master_gives_it() {
-        let [old, new] = [b"old", b"new"].map(|program| Digest::of(program));
+    fn new_machine_uses_an_agent_that_a_master_serves() {
+        let [old, new] = [b"old", b"new"].map(|binary| Digest::of(binary));
         for (running, begins) in
             [(vec![], &new), (vec![&old, &old], &old), (vec![&old, &new], &new), (vec![&new], &new)]
         {
-            assert_eq!(given_to_strangers(&new, running.into_iter()), begins);
+            assert_eq!(downloadable_agent(&new, running.into_iter()), begins);
         }
     }
 
     #[test]
-    fn only_traces_of_a_machine_are_a_lost_one() {
+    fn machine_is_lost_only_if_unlabelled_and_not_ready() {
         let path: ResourcePath = "here/machine/masters-1".parse().expect("a path");
         let spec = Some(Digest::of(b"spec"));
-        let traces =
-            ResourceSeen { id: path.to_string(), path, spec: None, ready: false, note: None, machine: None };
+        let traces = ObservedResource {
+            id: path.to_string(),
+            path,
+            spec: None,
+            ready: false,
+            note: None,
+            machine: None,
+        };
         assert!(is_lost(Some(&traces)));
-        let half_made = ResourceSeen { spec: spec.clone(), ..traces.clone() };
-        let whole = ResourceSeen { spec, ready: true, ..traces };
-        assert!(![None, Some(&half_made), Some(&whole)].into_iter().any(is_lost));
+        let incomplete = ObservedResource { spec: spec.clone(), ..traces.clone() };
+        let complete = ObservedResource { spec, ready: true, ..traces };
+        assert!(![None, Some(&incomplete), Some(&complete)].into_iter().any(is_lost));
     }
 }

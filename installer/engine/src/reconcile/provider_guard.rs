@@ -6,8 +6,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use castrum_model::names::{ResourcePath, SiteName};
 use castrum_provider::{
-    Abilities, Blind, Ensured, Failure, FailureClass, Images, MachineSpec, Observation, Power, Provider,
-    Removed, Wanted, Within,
+    Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, ImageLookup, MachineSpec,
+    Observation, PowerControl, Provider, RemoveOutcome, SimulatedSite, UnobservedSite,
 };
 
 use super::Sites;
@@ -36,7 +36,7 @@ impl Sites {
 pub fn identity_mismatch(pinned: &str, observation: &Observation) -> Option<String> {
     let found = match observation.identity.as_deref() {
         Some(found) => found,
-        None if observation.blind.iter().any(|blind| blind.kind.is_none()) => return None,
+        None if observation.unobserved.iter().any(|unobserved| unobserved.kind.is_none()) => return None,
         None => "no identity",
     };
     (found != pinned).then(|| format!("the lock file pins `{pinned}`, but the provider reports `{found}`"))
@@ -54,8 +54,8 @@ struct Guarded {
 
 #[async_trait]
 impl Provider for Guarded {
-    fn abilities(&self) -> Abilities {
-        self.inner.abilities()
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
     }
 
     async fn observe(&self) -> Observation {
@@ -63,17 +63,17 @@ impl Provider for Guarded {
         if let Guard::Identity { site, pinned } = &self.guard
             && let Some(reason) = identity_mismatch(pinned, &observation)
         {
-            let blind = vec![Blind { site: site.clone(), kind: None, reason }];
-            return Observation { blind, taken_at: observation.taken_at, ..Observation::default() };
+            let unobserved = vec![UnobservedSite { site: site.clone(), kind: None, reason }];
+            return Observation { unobserved, taken_at: observation.taken_at, ..Observation::default() };
         }
         observation
     }
 
-    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
-        self.inner.ensure(wanted).await
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+        self.inner.ensure(request).await
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
         if matches!(&self.guard, Guard::Removals(listed) if !listed.contains(path)) {
             let text = format!("`{path}` was not deleted because it was not listed for removal");
             return Err(Failure::new(FailureClass::Denied, text)
@@ -82,16 +82,16 @@ impl Provider for Guarded {
         self.inner.remove(path).await
     }
 
-    fn power(&self) -> Option<&dyn Power> {
+    fn power(&self) -> Option<&dyn PowerControl> {
         self.inner.power()
     }
 
-    fn images(&self) -> Option<&dyn Images> {
+    fn images(&self) -> Option<&dyn ImageLookup> {
         self.inner.images()
     }
 
-    fn within(&self) -> Option<Within> {
-        self.inner.within()
+    fn simulation(&self) -> Option<SimulatedSite> {
+        self.inner.simulation()
     }
 
     async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
@@ -117,7 +117,7 @@ mod tests {
             let sim = Sim::with(&world, paths[0].site.clone(), settings).unwrap();
             for path in paths.clone() {
                 let spec = ResourceSpec::Network(NetworkSpec { nodes: 1, cidr: None });
-                sim.ensure(&Wanted { path, spec, boot_data: None }).await.unwrap();
+                sim.ensure(&EnsureRequest { path, spec, user_data: None }).await.unwrap();
             }
             test(Sites([(paths[0].site.clone(), Arc::new(sim) as Arc<dyn Provider>)].into()), paths).await;
         });
@@ -127,21 +127,23 @@ mod tests {
     fn only_listed_resources_are_removed() {
         with_site(async |sites, [listed, other]| {
             let sites = sites.removing_only(&[listed.clone()].into());
-            let provider = sites.of(&listed).unwrap();
-            assert_eq!(provider.remove(&listed).await.unwrap(), Removed::Removed);
+            let provider = sites.provider_for(&listed).unwrap();
+            assert_eq!(provider.remove(&listed).await.unwrap(), RemoveOutcome::Removed);
             assert!(!provider.remove(&other).await.unwrap_err().class.is_retryable());
-            assert_eq!(sites.observe().await.seen.into_keys().collect::<Vec<_>>(), [other]);
+            assert_eq!(sites.observe().await.resources.into_keys().collect::<Vec<_>>(), [other]);
         });
     }
 
     #[test]
-    fn a_site_with_another_identity_is_blind() {
+    fn site_with_another_identity_is_unobserved() {
         with_site(async |mut sites, [path, _]| {
             sites.require_identity(&path.site, "prod");
-            assert_eq!(sites.observe().await.seen.len(), 2);
+            assert_eq!(sites.observe().await.resources.len(), 2);
             sites.require_identity(&path.site, "staging");
             let observation = sites.observe().await;
-            assert!(observation.seen.is_empty() && observation.blind[0].reason.contains("`staging`"));
+            assert!(
+                observation.resources.is_empty() && observation.unobserved[0].reason.contains("`staging`")
+            );
         });
     }
 }

@@ -1,13 +1,14 @@
-//! Adaptive rate limiting of provider calls. A provider's limit is not published, so it is inferred from throttling errors.
+//! Adaptive rate limiting of provider calls. A provider's limit is not published, so it is inferred from
+//! throttling errors.
 //!
 //! ```text
-//!   free ── throttled ──▶ paced: one call each `spacing`, in turn
-//!    ▲                      │  throttled again: the spacing grows by what was missing
-//!    └── (a new run)        └─ every so often one call more at once: if it is taken, the spacing is halved
+//! unlimited ── throttled ──▶ limited: one call per `spacing`, in FIFO order
+//!    ▲                         │  throttled again: `spacing` grows by the retry-after time
+//!    └── (a new run)           └─ periodically one extra call: if it is accepted, `spacing` is halved
 //! ```
 //!
-//! A call that was throttled had no effect and is sent again from here, so that hundreds of them are no hundreds of failed
-//! steps. One that is throttled again and again is given back to whoever plans.
+//! A throttled call had no effect, so it is resent here instead of failing its step. A call that is throttled
+//! repeatedly fails, and the reconcile loop retries it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,56 +18,58 @@ use castrum_provider::{Clock, Failure, FailureClass};
 
 use crate::cancel::Cancel;
 
-/// Calls that a place counts together: of a site, making one kind, or removing.
+/// Identifies calls that share a rate limit: a site, and the kind of resource being ensured (`None` for
+/// deletions).
 pub(super) type LaneKey = (SiteName, Option<ResourceKind>);
 
-/// The lanes of one run.
+/// The rate limiters of one run, one per `LaneKey`.
 #[derive(Default)]
-pub(super) struct Pace {
+pub(super) struct RateLimiter {
     lanes: Mutex<BTreeMap<LaneKey, Arc<Lane>>>,
 }
 
-/// So many calls are sent at once as long as nothing is known of a bucket,
+/// The initial burst size while no limit is known.
 const BURST: u32 = 16;
-/// and twice as many after so many milliseconds: time for the place to say that it was too much.
+/// The pause after a burst, which gives the provider time to throttle. Each burst is twice as large as the
+/// previous one.
 const BURST_MS: u64 = 50;
-/// After so many calls that were taken, one more is tried.
+/// After this many accepted calls, one extra call probes for a higher limit.
 const PROBE_AFTER: u32 = 64;
-/// What is assumed to be missing where the place does not say.
-const UNSAID_MS: u64 = 250;
-/// A call that was throttled so often is given up for now.
+/// The retry-after time to assume if the provider gives none.
+const DEFAULT_RETRY_AFTER_MS: u64 = 250;
+/// A call fails after being throttled this many times.
 const TRIES: u32 = 8;
 
 struct Lane {
-    /// Whose turn it is; in the order in which they came.
+    /// Queues callers in FIFO order.
     turn: tokio::sync::Mutex<()>,
-    state: Mutex<State>,
+    state: Mutex<LaneState>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct State {
-    /// The time between two calls; 0: nothing is known of a limit.
+struct LaneState {
+    /// The milliseconds between two calls. 0 means that no limit is known.
     spacing: u64,
     next: Timestamp,
-    /// How many calls may still be sent at `next`, while nothing is known of a limit, of how many.
+    /// The remaining and total calls of the current burst, while no limit is known.
     burst: (u32, u32),
-    /// Grows when the spacing changes: what was sent before says nothing of it.
+    /// Incremented when `spacing` changes, so that results of earlier calls are ignored.
     epoch: u32,
-    /// How many were taken since the last probe.
-    taken: u32,
-    /// When a call was last sent in its time.
+    /// The number of accepted calls since the last probe.
+    accepted: u32,
+    /// When the last regular call was sent.
     sent_at: Timestamp,
 }
 
-/// The right to send one call.
+/// Permission to send one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Permit {
     epoch: u32,
     probe: bool,
 }
 
-impl Pace {
-    /// Sends `call` when its turn comes, and again for as long as the place asks for fewer calls.
+impl RateLimiter {
+    /// Sends `call` when the limit allows, and resends it while the provider throttles it.
     pub(super) async fn send<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         key: LaneKey,
@@ -77,8 +80,8 @@ impl Pace {
         let lane = self.lane(key, clock.now());
         let mut tries = 0;
         loop {
-            let Some(permit) = lane.admit(clock, cancel).await else {
-                let text = "it was not sent: somebody asked to stop";
+            let Some(permit) = lane.acquire(clock, cancel).await else {
+                let text = "the request was not sent because the run was cancelled";
                 return Err(Failure::new(FailureClass::NotReady, text));
             };
             tries += 1;
@@ -90,7 +93,7 @@ impl Pace {
                     }
                 }
                 result => {
-                    lane.state().taken(permit);
+                    lane.state().accepted(permit);
                     return result;
                 }
             }
@@ -105,23 +108,29 @@ impl Pace {
 
 impl Lane {
     fn new(now: Timestamp) -> Self {
-        let state =
-            State { spacing: 0, next: now, burst: (BURST, BURST), epoch: 0, taken: 0, sent_at: Timestamp(0) };
+        let state = LaneState {
+            spacing: 0,
+            next: now,
+            burst: (BURST, BURST),
+            epoch: 0,
+            accepted: 0,
+            sent_at: Timestamp(0),
+        };
         Self { turn: tokio::sync::Mutex::default(), state: Mutex::new(state) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LaneState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for its turn, and then for its time; `None` if somebody asked to stop before.
-    async fn admit(&self, clock: &dyn Clock, cancel: &Cancel) -> Option<Permit> {
+    /// Waits until a call may be sent. Returns `None` if the run is cancelled first.
+    async fn acquire(&self, clock: &dyn Clock, cancel: &Cancel) -> Option<Permit> {
         let _turn = self.turn.lock().await;
         loop {
             if cancel.is_set() {
                 return None;
             }
-            let until = match self.state().admit(clock.now()) {
+            let until = match self.state().acquire(clock.now()) {
                 Ok(permit) => return Some(permit),
                 Err(until) => until,
             };
@@ -134,49 +143,51 @@ impl Lane {
     }
 }
 
-impl State {
-    /// The right to send a call now, or when to ask again.
-    fn admit(&mut self, now: Timestamp) -> Result<Permit, Timestamp> {
-        // Right after another, so that it does not take what the next one will need.
-        let probe = self.spacing > 0 && self.taken >= PROBE_AFTER && self.sent_at == now;
+impl LaneState {
+    /// Returns a permit, or the time at which to try again.
+    fn acquire(&mut self, now: Timestamp) -> Result<Permit, Timestamp> {
+        // Probe right after a regular call, so that the probe does not use the next call's capacity.
+        let probe = self.spacing > 0 && self.accepted >= PROBE_AFTER && self.sent_at == now;
         if probe {
-            self.taken = 0;
+            self.accepted = 0;
             return Ok(Permit { epoch: self.epoch, probe });
         }
         if self.next > now {
             return Err(self.next);
         }
         if self.spacing > 0 {
-            // Whoever came late leaves the next one its time: the bucket was filled meanwhile. But not for long.
+            // A late call does not delay the next one, because the provider's token bucket has refilled. The
+            // credit is capped at one interval.
             let latest = Timestamp(now.0.saturating_sub(self.spacing));
             self.next = self.next.max(latest).plus(self.spacing);
             self.sent_at = now;
         } else {
-            let (left, of) = self.burst;
+            let (left, total) = self.burst;
             self.burst.0 = left.saturating_sub(1);
             if left <= 1 {
-                (self.burst, self.next) = ((of.saturating_mul(2), of.saturating_mul(2)), now.plus(BURST_MS));
+                (self.burst, self.next) =
+                    ((total.saturating_mul(2), total.saturating_mul(2)), now.plus(BURST_MS));
             }
         }
         Ok(Permit { epoch: self.epoch, probe })
     }
 
-    fn throttled(&mut self, permit: Permit, missing: Option<u64>, now: Timestamp) {
-        // Whatever was sent together with the first that was refused says the same once more.
+    fn throttled(&mut self, permit: Permit, retry_after: Option<u64>, now: Timestamp) {
+        // Calls sent together with the first throttled one carry no new information.
         if permit.epoch != self.epoch || permit.probe {
             return;
         }
-        let missing = missing.unwrap_or_else(|| self.spacing.max(UNSAID_MS)).max(1);
-        self.spacing += missing;
-        self.next = now.plus(missing);
-        (self.epoch, self.taken) = (self.epoch + 1, 0);
+        let retry_after = retry_after.unwrap_or_else(|| self.spacing.max(DEFAULT_RETRY_AFTER_MS)).max(1);
+        self.spacing += retry_after;
+        self.next = now.plus(retry_after);
+        (self.epoch, self.accepted) = (self.epoch + 1, 0);
     }
 
-    fn taken(&mut self, permit: Permit) {
+    fn accepted(&mut self, permit: Permit) {
         if self.spacing == 0 {
             return;
         }
-        self.taken += 1;
+        self.accepted += 1;
         if permit.probe && permit.epoch == self.epoch {
             self.spacing = (self.spacing / 2).max(1);
             self.epoch += 1;
@@ -188,57 +199,59 @@ impl State {
 mod tests {
     use super::*;
 
-    fn state() -> State {
-        State {
+    fn state() -> LaneState {
+        LaneState {
             spacing: 0,
             next: Timestamp(0),
             burst: (BURST, BURST),
             epoch: 0,
-            taken: 0,
+            accepted: 0,
             sent_at: Timestamp(0),
         }
     }
 
     #[test]
-    fn a_burst_that_is_refused_is_learnt_from_once() {
+    fn throttled_burst_adjusts_the_spacing_once() {
         let mut state = state();
         let permits: Vec<Permit> =
-            (0..BURST).map(|_| state.admit(Timestamp(5)).expect("nothing is known")).collect();
-        assert_eq!(state.admit(Timestamp(5)), Err(Timestamp(5 + BURST_MS)));
+            (0..BURST).map(|_| state.acquire(Timestamp(5)).expect("no limit is known")).collect();
+        assert_eq!(state.acquire(Timestamp(5)), Err(Timestamp(5 + BURST_MS)));
         for permit in &permits[5..] {
             state.throttled(*permit, Some(500), Timestamp(5));
         }
         assert_eq!((state.spacing, state.next), (500, Timestamp(505)));
-        assert!(state.admit(Timestamp(504)).is_err());
-        assert!(state.admit(Timestamp(520)).is_ok() && state.admit(Timestamp(520)) == Err(Timestamp(1_005)));
+        assert!(state.acquire(Timestamp(504)).is_err());
         assert!(
-            state.admit(Timestamp(9_000)).is_ok() && state.admit(Timestamp(9_000)).is_ok(),
-            "one that is late"
+            state.acquire(Timestamp(520)).is_ok() && state.acquire(Timestamp(520)) == Err(Timestamp(1_005))
         );
-        assert_eq!(state.admit(Timestamp(9_000)), Err(Timestamp(9_500)));
+        assert!(
+            state.acquire(Timestamp(9_000)).is_ok() && state.acquire(Timestamp(9_000)).is_ok(),
+            "a late call leaves credit for one more"
+        );
+        assert_eq!(state.acquire(Timestamp(9_000)), Err(Timestamp(9_500)));
     }
 
     #[test]
-    fn a_spacing_that_is_too_short_grows_by_what_was_missing() {
-        let mut state = State { spacing: 200, next: Timestamp(0), ..state() };
-        let permit = state.admit(Timestamp(0)).expect("its time has come");
+    fn spacing_grows_by_the_retry_after_time() {
+        let mut state = LaneState { spacing: 200, next: Timestamp(0), ..state() };
+        let permit = state.acquire(Timestamp(0)).expect("the call is due");
         state.throttled(permit, Some(300), Timestamp(0));
         assert_eq!((state.spacing, state.next), (500, Timestamp(300)));
-        let unsaid = state.admit(Timestamp(300)).expect("its time has come");
-        state.throttled(unsaid, None, Timestamp(300));
-        assert_eq!(state.spacing, 1_000, "where nothing is said, it doubles");
+        let second = state.acquire(Timestamp(300)).expect("the call is due");
+        state.throttled(second, None, Timestamp(300));
+        assert_eq!(state.spacing, 1_000, "without a retry-after time, the spacing doubles");
     }
 
     #[test]
-    fn now_and_then_one_more_is_tried_and_costs_nothing_else_when_it_is_refused() {
-        let mut state = State { spacing: 500, next: Timestamp(100), taken: PROBE_AFTER, ..state() };
-        assert_eq!(state.admit(Timestamp(50)), Err(Timestamp(100)), "not between two calls");
-        assert!(!state.admit(Timestamp(100)).expect("its time has come").probe);
-        let probe = state.admit(Timestamp(100)).expect("a probe does not wait");
-        assert!(probe.probe && state.admit(Timestamp(100)) == Err(Timestamp(600)));
+    fn throttled_probe_changes_nothing_and_accepted_probe_halves_spacing() {
+        let mut state = LaneState { spacing: 500, next: Timestamp(100), accepted: PROBE_AFTER, ..state() };
+        assert_eq!(state.acquire(Timestamp(50)), Err(Timestamp(100)), "no probe is sent between two calls");
+        assert!(!state.acquire(Timestamp(100)).expect("the call is due").probe);
+        let probe = state.acquire(Timestamp(100)).expect("a probe does not wait");
+        assert!(probe.probe && state.acquire(Timestamp(100)) == Err(Timestamp(600)));
         state.throttled(probe, Some(400), Timestamp(100));
         assert_eq!((state.spacing, state.next), (500, Timestamp(600)));
-        state.taken(probe);
-        assert_eq!(state.spacing, 250, "it was taken: there is room");
+        state.accepted(probe);
+        assert_eq!(state.spacing, 250, "an accepted probe halves the spacing");
     }
 }

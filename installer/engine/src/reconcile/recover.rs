@@ -1,25 +1,25 @@
-//! The loop that brings a new keyring to nodes which hold to one that was lost, and does nothing else.
+//! The recovery loop, which only installs a new keyring on nodes that still trust a lost one.
 
 use castrum_planner::desired::Desired;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Progress;
-use castrum_planner::recover::Strangers;
+use castrum_planner::recover::OldCaNodes;
 use castrum_planner::recover::plan_recover;
 
-use super::observe::RUN_LOOKS_AGAIN_MS;
-use super::{Engine, Outcome, Run, reaches};
+use super::observe::RUN_OBSERVE_RETRY_DELAYS_MS;
+use super::{Engine, Outcome, Run, endpoints};
 
 impl Engine {
-    /// Admits `strangers` anew until all are well, nothing more can be done, or somebody asks to stop.
-    pub async fn recover(&self, mut desired: Desired, strangers: &Strangers) -> Outcome {
+    /// Re-enrolls `to_readmit` until all are healthy, the run cannot progress, or it is cancelled.
+    pub async fn recover(&self, mut desired: Desired, to_readmit: &OldCaNodes) -> Outcome {
         let mut observed = Observed::default();
-        self.look(&mut observed, &RUN_LOOKS_AGAIN_MS).await;
+        self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         observed.listening_since = Some(self.clock.now());
         let mut run = Run::new(self);
-        self.fleet.reach(reaches(&desired, &observed));
+        self.fleet.set_endpoints(endpoints(&desired, &observed));
         loop {
-            let plan = plan_recover(&desired, &observed, strangers, self.clock.now());
-            run.tell(&plan);
+            let plan = plan_recover(&desired, &observed, to_readmit, self.clock.now());
+            run.report(&plan);
             if !self.cancel.is_set() {
                 run.start(&plan, &desired, &desired.state, &observed).await;
             }

@@ -1,9 +1,10 @@
-//! The one place that decides about trying again.
+//! The retry policy for failed steps.
 
 use castrum_model::names::Timestamp;
 use castrum_provider::{Failure, FailureClass};
 
-/// When a step that failed for the `times + 1`-th time at the same call may be tried again; `None` if that is of no use.
+/// Returns when to retry a step that has already failed `times` times at the same call. Returns `None` if the
+/// failure is not retryable.
 pub(super) fn retry_at(failure: &Failure, times: u32, now: Timestamp) -> Option<Timestamp> {
     if !failure.class.is_retryable() {
         return None;
@@ -22,16 +23,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_help_is_not_repeated() {
+    fn permanent_failures_are_not_retried() {
         for class in
-            [FailureClass::Denied, FailureClass::Invalid, FailureClass::NotOurs, FailureClass::Unsupported]
+            [FailureClass::Denied, FailureClass::Invalid, FailureClass::NotOwned, FailureClass::Unsupported]
         {
             assert_eq!(retry_at(&Failure::new(class, "x"), 0, Timestamp(5)), None);
         }
     }
 
     #[test]
-    fn waits_grow_and_the_place_may_ask_for_more() {
+    fn backoff_grows_and_respects_retry_after() {
         let mut failure = Failure::new(FailureClass::Transient, "x");
         let waits: Vec<_> = (0..8).map(|n| retry_at(&failure, n, Timestamp(0)).expect("a time").0).collect();
         assert_eq!(waits, [250, 500, 1000, 2000, 4000, 8000, 10_000, 10_000]);

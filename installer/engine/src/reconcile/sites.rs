@@ -1,13 +1,13 @@
-//! The places of a blueprint, each with its provider.
+//! The sites of a blueprint, each with its provider.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_model::names::{ResourcePath, SiteName};
-use castrum_model::resource::Abilities;
+use castrum_model::resource::Capabilities;
 use castrum_planner::observed::Observed;
-use castrum_provider::{Blind, Observation, Provider};
+use castrum_provider::{Observation, Provider, UnobservedSite};
 use futures_util::future::join_all;
 
 /// The providers by site.
@@ -15,51 +15,53 @@ use futures_util::future::join_all;
 pub struct Sites(pub BTreeMap<SiteName, Arc<dyn Provider>>);
 
 impl Sites {
-    /// What each place can do.
-    pub fn abilities(&self) -> BTreeMap<SiteName, Abilities> {
-        self.0.iter().map(|(name, provider)| (name.clone(), provider.abilities())).collect()
+    /// The capabilities of each site's provider.
+    pub fn capabilities(&self) -> BTreeMap<SiteName, Capabilities> {
+        self.0.iter().map(|(name, provider)| (name.clone(), provider.capabilities())).collect()
     }
 
     /// The provider of a resource's site.
-    pub fn of(&self, path: &ResourcePath) -> Option<&Arc<dyn Provider>> {
+    pub fn provider_for(&self, path: &ResourcePath) -> Option<&Arc<dyn Provider>> {
         self.0.get(&path.site)
     }
 
-    /// Those that may not show yet what was there before a run began.
-    pub fn late(&self, observed: &Observed) -> BTreeSet<SiteName> {
+    /// The sites whose listings may still omit resources that existed before the run started.
+    pub fn possibly_stale(&self, observed: &Observed) -> BTreeSet<SiteName> {
         let lasted = observed.taken_at.since(observed.listening_since.unwrap_or(observed.taken_at));
-        let late = self.0.iter().filter(|(_, provider)| provider.abilities().stale_ms > lasted);
+        let late = self.0.iter().filter(|(_, provider)| provider.capabilities().stale_ms > lasted);
         late.map(|(site, _)| site.clone()).collect()
     }
 
     /// Observes one site, including its identity. An unknown site has no resources.
     pub async fn observe_site(&self, site: &SiteName) -> Observation {
         match self.0.get(site) {
-            Some(provider) => look(site, &**provider).await,
+            Some(provider) => observe_with_timeout(site, &**provider).await,
             None => Observation::default(),
         }
     }
 
-    /// Looks at all places at once.
+    /// Observes all sites concurrently.
     pub async fn observe(&self) -> Observation {
-        let mut whole = Observation::default();
-        for observation in join_all(self.0.iter().map(|(site, provider)| look(site, &**provider))).await {
-            whole.seen.extend(observation.seen);
-            whole.blind.extend(observation.blind);
-            whole.taken_at = observation.taken_at;
+        let mut combined = Observation::default();
+        for observation in
+            join_all(self.0.iter().map(|(site, provider)| observe_with_timeout(site, &**provider))).await
+        {
+            combined.resources.extend(observation.resources);
+            combined.unobserved.extend(observation.unobserved);
+            combined.taken_at = observation.taken_at;
         }
-        whole
+        combined
     }
 }
 
-/// A look that takes longer than this sees nothing: a place that hangs does not hold up the others.
-const LOOK_DEADLINE: Duration = Duration::from_mins(2);
+/// A site that takes longer counts as unobserved, so that a hung provider does not block the others.
+const OBSERVE_TIMEOUT: Duration = Duration::from_mins(2);
 
-async fn look(site: &SiteName, provider: &dyn Provider) -> Observation {
-    let looked = tokio::time::timeout(LOOK_DEADLINE, provider.observe()).await;
-    looked.unwrap_or_else(|_| {
-        let reason = format!("it did not answer within {} seconds", LOOK_DEADLINE.as_secs());
-        let blind = vec![Blind { site: site.clone(), kind: None, reason }];
-        Observation { blind, ..Observation::default() }
+async fn observe_with_timeout(site: &SiteName, provider: &dyn Provider) -> Observation {
+    let result = tokio::time::timeout(OBSERVE_TIMEOUT, provider.observe()).await;
+    result.unwrap_or_else(|_| {
+        let reason = format!("the provider did not respond within {} seconds", OBSERVE_TIMEOUT.as_secs());
+        let unobserved = vec![UnobservedSite { site: site.clone(), kind: None, reason }];
+        Observation { unobserved, ..Observation::default() }
     })
 }

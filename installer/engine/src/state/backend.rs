@@ -6,101 +6,110 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 
-/// Which content of an object is meant, as the place names it.
+/// The backend's identifier for one version of an object.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Version {
-    /// What most stores compare.
-    pub tag: Option<String>,
-    /// What Google Cloud Storage compares.
-    pub number: Option<String>,
+pub struct ObjectVersion {
+    /// The entity tag, which most stores use for conditional writes.
+    pub etag: Option<String>,
+    /// The generation number, which Google Cloud Storage uses instead.
+    pub generation: Option<String>,
 }
 
-/// An object as it was read.
+/// An object read from the backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
+pub struct StoredObject {
     /// Its bytes.
     pub bytes: Bytes,
-    /// Which content this is.
-    pub version: Version,
+    /// The version that was read.
+    pub version: ObjectVersion,
 }
 
-/// When an object is written.
+/// The precondition of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum When {
-    /// If there is none of this name.
+pub enum WriteCondition {
+    /// The object must not exist.
     Absent,
-    /// If it is still this version.
-    Is(Version),
+    /// The object must still have this version.
+    Matches(ObjectVersion),
 }
 
-/// Why a place did not do what it was asked.
+/// An error from a state backend.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PlaceError {
-    /// Somebody else was first: nothing was written.
-    #[error("`{name}` was changed by somebody else")]
+pub enum BackendError {
+    /// The precondition failed, so nothing was written.
+    #[error("`{name}` was changed by another process")]
     Conflict {
         /// The object.
         name: String,
     },
-    /// No answer, or one that says nothing: what was asked may have been done.
-    #[error("`{place}` does not answer: {cause}")]
+    /// The request failed or timed out. It may still have taken effect.
+    #[error("cannot reach the state backend `{backend}`: {cause}")]
     Unreachable {
-        /// The place.
-        place: String,
-        /// In a few words, without anything that could be secret.
+        /// The name of the backend.
+        backend: String,
+        /// A short description that contains no secrets.
         cause: String,
     },
-    /// The credentials do not do, or the bucket is not there.
-    #[error("`{place}` refuses: {cause}")]
+    /// The credentials are insufficient, or the bucket does not exist.
+    #[error("cannot access the state backend `{backend}`: {cause}")]
     Refused {
-        /// The place.
-        place: String,
-        /// In a few words.
+        /// The name of the backend.
+        backend: String,
+        /// A short description.
         cause: String,
     },
-    /// What lies there is not what Castrum writes.
-    #[error("`{name}` in `{place}` cannot be used: {cause}")]
-    Spoilt {
-        /// The place.
-        place: String,
+    /// An object is missing or has unexpected content.
+    #[error("`{name}` in `{backend}` cannot be used: {cause}")]
+    Corrupt {
+        /// The name of the backend.
+        backend: String,
         /// The object.
         name: String,
-        /// Why.
+        /// The problem with the object.
         cause: String,
     },
 }
 
-impl PlaceError {
-    /// What a person can do about it.
-    pub fn remedy(&self) -> &'static str {
+impl BackendError {
+    /// Returns the suggested next step for the user.
+    pub fn hint(&self) -> &'static str {
         match self {
-            Self::Conflict { .. } => "run it again",
+            Self::Conflict { .. } => "run the command again",
             Self::Unreachable { .. } => {
-                "check `state.endpoint`, `state.region` and the network; without its state a cluster is left alone"
+                "check `state.endpoint`, `state.region` and the network; Castrum does not change a cluster \
+                 without access to its state"
             }
             Self::Refused { .. } => {
-                "check that the bucket exists, and that the environment has credentials that may read and write there"
+                "check that the bucket exists, and that the environment has credentials with read and \
+                 write access to it"
             }
-            Self::Spoilt { .. } => "use the Castrum that wrote it, or a prefix that is this cluster's alone",
+            Self::Corrupt { .. } => {
+                "use the Castrum version that wrote the state, or a prefix that only this cluster uses"
+            }
         }
     }
 }
 
-/// Named objects. Every call ends within seconds.
+/// A store of named objects. Every call must finish within seconds.
 #[async_trait]
-pub trait Place: Send + Sync {
-    /// What people call it.
+pub trait StateBackend: Send + Sync {
+    /// The backend's location, for messages.
     fn name(&self) -> String;
 
     /// Reads an object; `None` if there is none.
-    async fn read(&self, name: &str) -> Result<Option<Kept>, PlaceError>;
+    async fn read(&self, name: &str) -> Result<Option<StoredObject>, BackendError>;
 
-    /// Writes an object whole, or not at all.
-    async fn write(&self, name: &str, bytes: Bytes, when: When) -> Result<Version, PlaceError>;
+    /// Writes an object atomically if the precondition holds.
+    async fn write(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        when: WriteCondition,
+    ) -> Result<ObjectVersion, BackendError>;
 
-    /// The names of all objects below a folder, sorted.
-    async fn list(&self, folder: &str) -> Result<Vec<String>, PlaceError>;
+    /// Lists the names of all objects under a prefix, sorted.
+    async fn list(&self, prefix: &str) -> Result<Vec<String>, BackendError>;
 
-    /// Removes an object; one that is not there is removed already.
-    async fn remove(&self, name: &str) -> Result<(), PlaceError>;
+    /// Deletes an object. Succeeds if it does not exist.
+    async fn remove(&self, name: &str) -> Result<(), BackendError>;
 }

@@ -10,7 +10,7 @@ use castrum_config::document::BYTES_LIMIT;
 #[derive(Debug, thiserror::Error)]
 #[error("the blueprint `{}` cannot be read", path.display())]
 pub struct ReadBlueprintError {
-    /// Where it was looked for.
+    /// The path of the blueprint.
     pub path: PathBuf,
     source: io::Error,
 }
@@ -23,7 +23,8 @@ pub fn is_stream(path: &Path) -> bool {
         || path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
-/// Reads the file at `path`, or standard input for `-`; of a file that is too large, one byte more than is allowed.
+/// Reads the file at `path`, or standard input for `-`. Stops one byte past the size limit, so that the
+/// caller can detect an oversized file.
 pub fn read_blueprint(path: &Path) -> Result<Vec<u8>, ReadBlueprintError> {
     let read =
         if path == Path::new("-") { limited(io::stdin().lock()) } else { File::open(path).and_then(limited) };

@@ -1,11 +1,11 @@
-//! A place in an object store: S3 and what speaks like it, Google Cloud Storage, Azure Blob Storage.
+//! A state backend in an object store: S3 and compatible stores, Google Cloud Storage, or Azure Blob Storage.
 //!
-//! Credentials come from the environment as `object_store` reads it, and never from a blueprint: `AWS_*` keys, a web
-//! identity token, a container's or a machine's own role; `GOOGLE_*` and application default credentials; `AZURE_*`, a
-//! managed identity, the `az` command line. Profile files of the AWS tools are not read.
+//! Credentials come from the environment as `object_store` reads it, and never from a blueprint: `AWS_*`
+//! keys, a web identity token, or a container or instance role; `GOOGLE_*` and application default
+//! credentials; `AZURE_*`, a managed identity or the `az` CLI. AWS profile files are not read.
 //!
-//! What the library says about a failure may hold an address with a signature in it, and what a server answered. None of
-//! that is repeated: a failure is said in words of our own.
+//! Errors from the library may contain signed URLs and server responses, so they are never printed. Each is
+//! mapped to a fixed description.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use castrum_config::blueprint::{StatePlace, Store};
+use castrum_config::blueprint::{ObjectStoreKind, StateBackendConfig};
 use futures_util::TryStreamExt as _;
 use object_store::aws::{AmazonS3Builder, S3ConditionalPut};
 use object_store::azure::MicrosoftAzureBuilder;
@@ -25,10 +25,10 @@ use object_store::{
     UpdateVersion,
 };
 
-use super::backend::{Kept, Place, PlaceError, Version, When};
+use super::backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
 
-/// A call that has no answer after this long has none.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A prefix in a bucket.
 pub struct Bucket {
@@ -38,20 +38,20 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// The bucket of a blueprint, with the credentials of the environment. Nothing is asked yet.
-    pub fn open(state: &StatePlace) -> Result<Self, PlaceError> {
-        // The library takes what the process has chosen; a second choice is refused, and is the same.
+    /// Configures the blueprint's bucket with credentials from the environment. Sends no request.
+    pub fn open(state: &StateBackendConfig) -> Result<Self, BackendError> {
+        // The library uses the process-wide crypto provider. Installing it a second time fails harmlessly.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let name = state.to_string();
-        let store = build(state).map_err(|error| PlaceError::Refused {
-            place: name.clone(),
-            cause: format!("it cannot be opened with this environment ({})", kind(&error)),
+        let store = build(state).map_err(|error| BackendError::Refused {
+            backend: name.clone(),
+            cause: format!("the environment does not configure it correctly ({})", describe_error(&error)),
         })?;
-        Ok(Self::over(store, name, &state.prefix))
+        Ok(Self::from_store(store, name, &state.prefix))
     }
 
-    /// A prefix of `store`, which people call `name`.
-    pub fn over(store: Arc<dyn ObjectStore>, name: String, prefix: &str) -> Self {
+    /// Uses `prefix` in `store`. `name` identifies the backend in messages.
+    pub fn from_store(store: Arc<dyn ObjectStore>, name: String, prefix: &str) -> Self {
         Self { name, prefix: Path::from(prefix), store }
     }
 
@@ -59,56 +59,61 @@ impl Bucket {
         name.split('/').fold(self.prefix.clone(), Path::join)
     }
 
-    fn failed(&self, name: &str, error: &Error) -> PlaceError {
-        let place = self.name.clone();
+    fn failed(&self, name: &str, error: &Error) -> BackendError {
+        let backend = self.name.clone();
         match error {
             Error::AlreadyExists { .. } | Error::Precondition { .. } | Error::NotModified { .. } => {
-                PlaceError::Conflict { name: name.to_owned() }
+                BackendError::Conflict { name: name.to_owned() }
             }
             Error::PermissionDenied { .. } | Error::Unauthenticated { .. } | Error::NotFound { .. } => {
-                PlaceError::Refused { place, cause: kind(error).to_owned() }
+                BackendError::Refused { backend, cause: describe_error(error).to_owned() }
             }
-            _ => PlaceError::Unreachable { place, cause: kind(error).to_owned() },
+            _ => BackendError::Unreachable { backend, cause: describe_error(error).to_owned() },
         }
     }
 }
 
 #[async_trait]
-impl Place for Bucket {
+impl StateBackend for Bucket {
     fn name(&self) -> String {
         self.name.clone()
     }
 
-    async fn read(&self, name: &str) -> Result<Option<Kept>, PlaceError> {
+    async fn read(&self, name: &str) -> Result<Option<StoredObject>, BackendError> {
         let got = match self.store.get(&self.path(name)).await {
             Ok(got) => got,
             Err(error) if is_absent(&error) => return Ok(None),
             Err(error) => return Err(self.failed(name, &error)),
         };
-        let version = Version { tag: got.meta.e_tag.clone(), number: got.meta.version.clone() };
+        let version = ObjectVersion { etag: got.meta.e_tag.clone(), generation: got.meta.version.clone() };
         let bytes = got.bytes().await.map_err(|error| self.failed(name, &error))?;
-        Ok(Some(Kept { bytes, version }))
+        Ok(Some(StoredObject { bytes, version }))
     }
 
-    async fn write(&self, name: &str, bytes: Bytes, when: When) -> Result<Version, PlaceError> {
+    async fn write(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        when: WriteCondition,
+    ) -> Result<ObjectVersion, BackendError> {
         let mode = match when {
-            When::Absent => PutMode::Create,
-            When::Is(Version { tag, number }) => {
+            WriteCondition::Absent => PutMode::Create,
+            WriteCondition::Matches(ObjectVersion { etag: tag, generation: number }) => {
                 PutMode::Update(UpdateVersion { e_tag: tag, version: number })
             }
         };
         let put = self.store.put_opts(&self.path(name), bytes.into(), PutOptions::from(mode)).await;
         let put = put.map_err(|error| self.failed(name, &error))?;
-        Ok(Version { tag: put.e_tag, number: put.version })
+        Ok(ObjectVersion { etag: put.e_tag, generation: put.version })
     }
 
-    async fn list(&self, folder: &str) -> Result<Vec<String>, PlaceError> {
+    async fn list(&self, prefix: &str) -> Result<Vec<String>, BackendError> {
         let all: Vec<_> = self
             .store
-            .list(Some(&self.path(folder)))
+            .list(Some(&self.path(prefix)))
             .try_collect()
             .await
-            .map_err(|error| self.failed(folder, &error))?;
+            .map_err(|error| self.failed(prefix, &error))?;
         let below = |path: &Path| -> Option<String> {
             let parts: Vec<_> =
                 path.prefix_match(&self.prefix)?.map(|part| part.as_ref().to_owned()).collect();
@@ -119,7 +124,7 @@ impl Place for Bucket {
         Ok(names)
     }
 
-    async fn remove(&self, name: &str) -> Result<(), PlaceError> {
+    async fn remove(&self, name: &str) -> Result<(), BackendError> {
         match self.store.delete(&self.path(name)).await {
             Err(error) if !is_absent(&error) => Err(self.failed(name, &error)),
             _ => Ok(()),
@@ -127,21 +132,21 @@ impl Place for Bucket {
     }
 }
 
-fn build(state: &StatePlace) -> Result<Arc<dyn ObjectStore>, Error> {
+fn build(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, Error> {
     let in_the_clear = state.endpoint.as_deref().is_some_and(|endpoint| endpoint.starts_with("http://"));
     let client = ClientOptions::new()
         .with_allow_http(in_the_clear)
-        .with_connect_timeout(PATIENCE)
-        .with_timeout(PATIENCE);
+        .with_connect_timeout(REQUEST_TIMEOUT)
+        .with_timeout(REQUEST_TIMEOUT);
     let backoff = BackoffConfig {
         init_backoff: Duration::from_millis(100),
         max_backoff: Duration::from_secs(1),
         base: 2.,
     };
-    // Whoever renews a lease has to know soon; it asks again itself.
-    let retry = RetryConfig { backoff, max_retries: 2, retry_timeout: PATIENCE };
+    // Fail fast, because lease renewal has a deadline and does its own retries.
+    let retry = RetryConfig { backoff, max_retries: 2, retry_timeout: REQUEST_TIMEOUT };
     Ok(match state.store {
-        Store::S3 => {
+        ObjectStoreKind::S3 => {
             let mut s3 = AmazonS3Builder::from_env().with_bucket_name(&state.bucket);
             if let Some(endpoint) = &state.endpoint {
                 s3 = s3.with_endpoint(endpoint);
@@ -152,14 +157,14 @@ fn build(state: &StatePlace) -> Result<Arc<dyn ObjectStore>, Error> {
             let s3 = s3.with_conditional_put(S3ConditionalPut::ETagMatch);
             Arc::new(s3.with_client_options(client).with_retry(retry).build()?)
         }
-        Store::Gcs => {
+        ObjectStoreKind::Gcs => {
             let mut gcs = GoogleCloudStorageBuilder::from_env().with_bucket_name(&state.bucket);
             if let Some(endpoint) = &state.endpoint {
                 gcs = gcs.with_config(GoogleConfigKey::BaseUrl, endpoint);
             }
             Arc::new(gcs.with_client_options(client).with_retry(retry).build()?)
         }
-        Store::Azure => {
+        ObjectStoreKind::Azure => {
             let mut azure = MicrosoftAzureBuilder::from_env().with_container_name(&state.bucket);
             if let Some(endpoint) = &state.endpoint {
                 azure = azure.with_endpoint(endpoint.clone());
@@ -169,15 +174,16 @@ fn build(state: &StatePlace) -> Result<Arc<dyn ObjectStore>, Error> {
     })
 }
 
-/// Whether the object, and not its bucket, is what is not there.
+/// Whether the error means a missing object rather than a missing bucket.
 fn is_absent(error: &Error) -> bool {
-    let said = said(error);
+    let message = error_text(error);
     let bucket = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist"];
-    matches!(error, Error::NotFound { .. }) && !bucket.iter().any(|text| said.contains(text))
+    matches!(error, Error::NotFound { .. }) && !bucket.iter().any(|text| message.contains(text))
 }
 
-/// Everything that an error says. For looking into, and never for printing.
-fn said(error: &Error) -> String {
+/// Concatenates an error and its sources. Only for matching; the text may contain secrets and must never be
+/// printed.
+fn error_text(error: &Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -187,37 +193,39 @@ fn said(error: &Error) -> String {
     text
 }
 
-/// What kind of failure this is, in words of our own.
-fn kind(error: &Error) -> &'static str {
+/// Maps an error to a fixed description that is safe to print.
+fn describe_error(error: &Error) -> &'static str {
     match error {
-        Error::NotFound { .. } => return "there is no such bucket",
-        Error::PermissionDenied { .. } => return "the credentials do not allow it",
-        Error::Unauthenticated { .. } => return "the credentials are not accepted",
-        Error::NotImplemented { .. } | Error::NotSupported { .. } => return "it cannot write on condition",
+        Error::NotFound { .. } => return "the bucket does not exist",
+        Error::PermissionDenied { .. } => return "permission denied",
+        Error::Unauthenticated { .. } => return "the credentials were rejected",
+        Error::NotImplemented { .. } | Error::NotSupported { .. } => {
+            return "the store does not support conditional writes";
+        }
         _ => {}
     }
     let mut source = error.source();
     while let Some(cause) = source {
         if let Some(http) = cause.downcast_ref::<HttpError>() {
             return match http.kind() {
-                HttpErrorKind::Connect => "no connection",
-                HttpErrorKind::Timeout => "no answer in time",
-                HttpErrorKind::Request | HttpErrorKind::Interrupted => "the connection broke",
-                _ => "an answer that is none",
+                HttpErrorKind::Connect => "connection failed",
+                HttpErrorKind::Timeout => "the request timed out",
+                HttpErrorKind::Request | HttpErrorKind::Interrupted => "the connection was lost",
+                _ => "unexpected response",
             };
         }
         source = cause.source();
     }
-    let said = said(error);
+    let text = error_text(error);
     let known = [
-        ("status code: 5", "the server fails"),
+        ("status code: 5", "server error"),
         ("status code: 429", "too many requests"),
-        ("status code: 403", "the credentials do not allow it"),
-        ("status code: 401", "the credentials are not accepted"),
-        ("status code: 400", "the request is not understood; is it the right kind of store?"),
+        ("status code: 403", "permission denied"),
+        ("status code: 401", "the credentials were rejected"),
+        ("status code: 400", "bad request; check that `state.url` names the right kind of store"),
         ("redirect", "the bucket is in another region"),
-        ("169.254.169.254", "no credentials are in the environment"),
-        ("Missing", "something is missing in the environment"),
+        ("169.254.169.254", "no credentials were found in the environment"),
+        ("Missing", "a required setting is missing from the environment"),
     ];
-    known.iter().find(|(part, _)| said.contains(part)).map_or("an answer that is none", |(_, words)| words)
+    known.iter().find(|(part, _)| text.contains(part)).map_or("unexpected response", |(_, words)| words)
 }

@@ -8,26 +8,26 @@ use serde::{Deserialize, Serialize};
 
 use super::ProjectError;
 
-/// Held while a command changes the cluster.
+/// The lock that a command holds while it changes the cluster. Dropping it releases the lock.
 #[derive(Debug)]
-pub struct Guard {
+pub struct CommandLock {
     _file: File,
 }
 
-/// Who holds it.
+/// The command that holds a lock or lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
+pub struct LockHolder {
     /// The run's id.
     pub run: String,
-    /// The process.
+    /// The process ID.
     pub pid: u32,
     /// The command.
     pub verb: String,
 }
 
-impl Guard {
-    /// Takes the guard below `work_dir`, or says who has it.
-    pub fn take(work_dir: &Path, holder: &Holder) -> Result<Self, ProjectError> {
+impl CommandLock {
+    /// Takes the lock in `work_dir`. If it is held, the error names the holder.
+    pub fn take(work_dir: &Path, holder: &LockHolder) -> Result<Self, ProjectError> {
         let path = work_dir.join("guard");
         let write = |source| ProjectError::Write { path: path.clone(), source };
         fs::create_dir_all(work_dir).map_err(write)?;
@@ -43,11 +43,11 @@ impl Guard {
             Err(TryLockError::WouldBlock) => {
                 let mut text = String::new();
                 let _ = file.read_to_string(&mut text);
-                let holder = serde_json::from_str::<Holder>(&text).map_or_else(
-                    |_| "its process is not known".to_owned(),
-                    |held| format!("`castrum {}`, process {}, run {}", held.verb, held.pid, held.run),
+                let holder = serde_json::from_str::<LockHolder>(&text).map_or_else(
+                    |_| "unknown process".to_owned(),
+                    |other| format!("`castrum {}`, process {}, run {}", other.verb, other.pid, other.run),
                 );
-                return Err(ProjectError::Held { holder });
+                return Err(ProjectError::Locked { holder });
             }
             Err(TryLockError::Error(source)) => return Err(write(source)),
         }
@@ -56,11 +56,11 @@ impl Guard {
         Ok(Self { _file: file })
     }
 
-    /// Whether the run `run` has the guard below `work_dir`.
+    /// Whether the run `run` holds the lock in `work_dir`.
     pub fn is_held_by(work_dir: &Path, run: &str) -> bool {
         let path = work_dir.join("guard");
-        let named = fs::read(&path).ok().and_then(|text| serde_json::from_slice::<Holder>(&text).ok());
-        // The name stays when its process has ended, and the lock does not.
+        let named = fs::read(&path).ok().and_then(|text| serde_json::from_slice::<LockHolder>(&text).ok());
+        // The file still names a holder after its process exits, so check the lock too.
         named.is_some_and(|holder| holder.run == run)
             && File::open(&path)
                 .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
@@ -72,16 +72,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_is_told_who_the_first_is_and_may_come_after_it() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let holder = |run: &str| Holder { run: run.into(), pid: 42, verb: "apply".into() };
-        let first = Guard::take(dir.path(), &holder("one")).expect("free");
-        let refused = Guard::take(dir.path(), &holder("two")).expect_err("held");
+    fn second_command_sees_the_holder_and_succeeds_after_release() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let holder = |run: &str| LockHolder { run: run.into(), pid: 42, verb: "apply".into() };
+        let first = CommandLock::take(dir.path(), &holder("one")).expect("free");
+        let refused = CommandLock::take(dir.path(), &holder("two")).expect_err("held");
         assert!(refused.to_string().contains("process 42, run one"), "{refused}");
-        let held_by = |run| Guard::is_held_by(dir.path(), run);
+        let held_by = |run| CommandLock::is_held_by(dir.path(), run);
         assert!(held_by("one") && !held_by("two"));
         drop(first);
-        assert!(!held_by("one"), "its name is still there");
-        Guard::take(dir.path(), &holder("two")).expect("free again");
+        assert!(!held_by("one"), "a released lock is not held, although the file still names the run");
+        CommandLock::take(dir.path(), &holder("two")).expect("free again");
     }
 }

@@ -1,4 +1,5 @@
-//! The journal: every event of every run, a JSON document a line. For people and for `timeline`, never the truth.
+//! The journal: every event of every run, as JSON Lines. It serves users and `timeline`, and is never the
+//! source of truth.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
@@ -13,15 +14,15 @@ use crate::events::Listener;
 #[derive(Debug)]
 pub struct Journal {
     file: File,
-    /// Whether the last line may be cut, since it could not be written.
-    torn: bool,
+    /// Whether the last write failed and may have left a partial line.
+    partial_line: bool,
 }
 
 impl Journal {
-    /// Opens the journal at `path`, or begins it.
+    /// Opens the journal at `path`, creating it if necessary.
     pub fn open(path: &Path) -> io::Result<Self> {
         let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
-        // A line that was cut by the death of its process ends here, so that it takes no other with it.
+        // Terminate a partial line left by a killed process, so that it does not corrupt the next line.
         let mut last = [b'\n'];
         if file.metadata()?.len() > 0 {
             file.seek(SeekFrom::End(-1))?;
@@ -30,32 +31,33 @@ impl Journal {
         if last != *b"\n" {
             file.write_all(b"\n")?;
         }
-        Ok(Self { file, torn: false })
+        Ok(Self { file, partial_line: false })
     }
 }
 
 impl Listener for Journal {
-    fn hear(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event) {
         let Ok(line) = serde_json::to_vec(event) else { return };
-        let torn = self.torn;
-        // A full disk must not end a run that is under way.
-        if let Err(error) = append(&mut self.file, &mut self.torn, &line)
-            && !torn
+        let partial_line = self.partial_line;
+        // A full disk must not abort the run.
+        if let Err(error) = append(&mut self.file, &mut self.partial_line, &line)
+            && !partial_line
         {
-            tracing::warn!(%error, "the journal cannot be written; make room on its disk");
+            tracing::warn!(%error, "failed to write the journal; free up disk space");
         }
     }
 }
 
-/// Writes a line, after the end of one that was cut. One write a line: lines of two processes do not mix.
-fn append(to: &mut impl io::Write, torn: &mut bool, line: &[u8]) -> io::Result<()> {
-    let end: &[u8] = if *torn { b"\n" } else { b"" };
+/// Appends a line, first terminating a partial one. Uses a single write, so that lines from two processes do
+/// not interleave.
+fn append(to: &mut impl io::Write, partial_line: &mut bool, line: &[u8]) -> io::Result<()> {
+    let end: &[u8] = if *partial_line { b"\n" } else { b"" };
     let written = to.write_all(&[end, line, b"\n"].concat());
-    *torn = written.is_err();
+    *partial_line = written.is_err();
     written
 }
 
-/// Reads the journal; lines that are cut or of another format are skipped, and counted.
+/// Reads the journal. Returns the events and the number of lines that could not be parsed.
 pub fn read_journal(path: &Path) -> io::Result<(Vec<Event>, usize)> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -66,10 +68,10 @@ pub fn read_journal(path: &Path) -> io::Result<(Vec<Event>, usize)> {
     Ok(read_lines(lines?))
 }
 
-/// Reads lines as those of a journal.
+/// Parses journal lines. Returns the events and the number of skipped lines.
 pub fn read_lines(lines: Vec<Vec<u8>>) -> (Vec<Event>, usize) {
     let (mut events, mut skipped) = (Vec::new(), 0);
-    // Nothing at all may have come of a line that could not be written.
+    // A failed write may leave an empty line.
     for line in lines.into_iter().filter(|line| !line.is_empty()) {
         match serde_json::from_slice(&line) {
             Ok(event) => events.push(event),
@@ -94,39 +96,39 @@ pub fn runs(events: Vec<Event>) -> Vec<Vec<Event>> {
 #[cfg(test)]
 mod tests {
     use castrum_model::names::Timestamp;
-    use castrum_planner::event::{EVENT_FORMAT, What};
+    use castrum_planner::event::{EVENT_FORMAT, EventKind};
 
     use super::*;
 
     #[test]
-    fn a_journal_cut_at_any_byte_loses_the_line_that_was_cut_and_no_other() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn truncated_journal_loses_only_the_truncated_line() {
+        let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("journal.jsonl");
         let event = |run: &str| Event {
             format_version: EVENT_FORMAT,
             at: Timestamp(1),
             run: run.to_owned(),
-            what: What::Interrupted,
+            kind: EventKind::Interrupted,
         };
-        let write = |run: &str| Journal::open(&path).expect("opened").hear(&event(run));
+        let write = |run: &str| Journal::open(&path).expect("opened").on_event(&event(run));
         write("one");
-        let whole = std::fs::read(&path).expect("read");
-        for cut in 0..=whole.len() {
-            std::fs::write(&path, [&whole[..], &whole[..cut]].concat()).expect("written");
+        let line = std::fs::read(&path).expect("read");
+        for cut in 0..=line.len() {
+            std::fs::write(&path, [&line[..], &line[..cut]].concat()).expect("written");
             write("two");
             write("three");
             let (events, skipped) = read_journal(&path).expect("read");
             let runs: Vec<&str> = events.iter().map(|event| event.run.as_str()).collect();
-            let kept = cut + 1 >= whole.len();
+            let survives = cut + 1 >= line.len();
             assert_eq!(
                 runs,
-                if kept { vec!["one", "one", "two", "three"] } else { vec!["one", "two", "three"] }
+                if survives { vec!["one", "one", "two", "three"] } else { vec!["one", "two", "three"] }
             );
-            assert_eq!(skipped, usize::from(cut > 0 && !kept), "cut after {cut} bytes");
+            assert_eq!(skipped, usize::from(cut > 0 && !survives), "cut after {cut} bytes");
         }
     }
 
-    /// A disk on which so many bytes are free.
+    /// A fake disk: its content and its free bytes.
     struct Disk(Vec<u8>, usize);
 
     impl io::Write for Disk {
@@ -146,17 +148,17 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_after_a_full_disk_is_a_line_of_its_own() {
+    fn writes_after_a_full_disk_start_on_a_new_line() {
         for free in 0..12 {
-            let (mut disk, mut torn) = (Disk(Vec::new(), free), false);
-            assert!(append(&mut disk, &mut torn, b"{\"lost\": true}").is_err());
-            assert!(append(&mut disk, &mut torn, b"{\"lost\": true}").is_err());
+            let (mut disk, mut partial_line) = (Disk(Vec::new(), free), false);
+            assert!(append(&mut disk, &mut partial_line, b"{\"lost\": true}").is_err());
+            assert!(append(&mut disk, &mut partial_line, b"{\"lost\": true}").is_err());
             disk.1 = usize::MAX;
             for _ in 0..2 {
-                append(&mut disk, &mut torn, b"{\"kept\": 1}").expect("there is room");
+                append(&mut disk, &mut partial_line, b"{\"kept\": 1}").expect("the disk has free space");
             }
-            let kept = disk.0.split(|byte| *byte == b'\n').filter(|line| *line == b"{\"kept\": 1}");
-            assert_eq!(kept.count(), 2, "{:?}", String::from_utf8_lossy(&disk.0));
+            let intact = disk.0.split(|byte| *byte == b'\n').filter(|line| *line == b"{\"kept\": 1}");
+            assert_eq!(intact.count(), 2, "{:?}", String::from_utf8_lossy(&disk.0));
         }
     }
 }

@@ -1,121 +1,122 @@
-//! The lease, computed: who may change a cluster whose state lies in an object store. No clock, no network.
+//! The lease protocol, which decides which command may change a cluster with remote state. This module does
+//! no I/O.
 //!
-//! One object, `lease.json`, says who holds the cluster, and which lock file and keyring count (by digest; their bytes lie
-//! in objects of their own that never change). Each write replaces it if it is still the version that the writer saw last
-//! (compare-and-swap), so all that is written to a place is one chain, and a holder's pin is in the same link as its
-//! claim to be the holder. Whoever was passed over can write nothing more: the version that it saw is gone.
+//! One object, `lease.json`, names the holder and the digests of the current lock file and keyring, whose
+//! bytes are in separate immutable objects. Every write is a compare-and-swap (CAS) on that object. A holder
+//! therefore updates those digests atomically with its claim to the lease, and a superseded holder cannot
+//! write.
 //!
 //! ```text
-//!            create · swap, token + 1                     swap: renew, every third of the lease
+//!            create or CAS, token + 1                     CAS: renew after a third of the lease
 //!   free ─────────────────────────────▶ held by A ◀────┐
 //!    ▲                                   │  │  └───────┘
-//!    └──── swap: release · `unlock` ─────┘  │ B sees one version for a whole lease
-//!                                           └───────▶ held by B, token + 1     (A's next swap is refused)
+//!    └──── CAS: release or `unlock` ─────┘  │ B sees no change for a full lease duration
+//!                                           └───────▶ held by B, token + 1     (A's next CAS fails)
 //! ```
 //!
-//! **No two clocks are compared.** Times in the object are for people. Whoever waits measures by its own clock how long it
-//! sees one version, beginning when the first answer is *in*, and takes over after a whole lease. Who holds measures by its
-//! own clock from when its last write that went through was *sent*, and stops a sixth of the lease early. The version was
-//! not there before it was sent, and was there before the answer came: so the holder has stopped before anybody takes
-//! over, as long as no clock runs a tenth faster than another. Store clocks and time zones do not matter; the price is
-//! that a lease whose holder is dead is watched for its whole length. [`Moment`] counts while a machine sleeps, too.
+//! **Clocks of different machines are never compared.** The times in the object are only for display. A
+//! waiter takes over once a version has been unchanged for a full lease duration, measured from when it
+//! *received* that version. A holder measures from when it *sent* its last successful write, and stops a
+//! sixth of the duration early. The holder thus stops before any takeover, provided that no clock runs 10%
+//! faster than another. The cost is that taking over from a dead holder takes a full lease duration.
+//! [`MonotonicTime`] also advances during suspend.
 
 use castrum_model::names::{Digest, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::Holder;
+use super::LockHolder;
 
-/// The version of the form of [`Head`].
-pub const HEAD_FORMAT: u32 = 1;
+/// The format version of [`LeaseRecord`].
+pub const LEASE_FORMAT: u32 = 1;
 
-/// A time by this machine's own clock, in milliseconds. It says nothing to other machines.
+/// A reading of this machine's monotonic clock, in milliseconds. It is meaningless on other machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(pub u64);
+pub struct MonotonicTime(pub u64);
 
-impl Moment {
-    /// So much later.
+impl MonotonicTime {
+    /// Adds `ms` milliseconds.
     #[must_use]
     pub fn plus(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 }
 
-/// What `lease.json` holds.
+/// The content of `lease.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
-    /// [`HEAD_FORMAT`].
+pub struct LeaseRecord {
+    /// Always [`LEASE_FORMAT`].
     pub format_version: u32,
-    /// Grows by one whenever the lease changes hands, and never falls: a later holder has a greater one.
+    /// The fencing token. Incremented whenever the lease is acquired or broken.
     pub token: u64,
-    /// Grows by one with each write, so that no content ever comes back.
+    /// Incremented on every write, so that the content never repeats.
     pub count: u64,
-    /// Who holds it; `None`: nobody.
+    /// The current lease. `None` if the state is unlocked.
     pub lease: Option<Lease>,
-    /// How the lease before ended, if it did not run out. For people.
-    pub ended: Option<Ended>,
-    /// The lock file that counts.
+    /// How the previous lease ended, unless it expired. Only for display.
+    pub ended: Option<LeaseEnd>,
+    /// The digest of the current lock file.
     pub lock: Option<Digest>,
-    /// The keyring that counts.
+    /// The digest of the current keyring.
     pub keyring: Option<Digest>,
 }
 
-/// Who holds a lease.
+/// A lease and its holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// What `unlock` asks for.
+    /// The ID to pass to `castrum unlock`.
     pub id: String,
-    /// User and machine.
+    /// The holder, as `user@host`.
     pub who: String,
     /// Run, process and command.
-    pub holder: Holder,
-    /// How long it lasts unless it is renewed, in milliseconds.
+    pub holder: LockHolder,
+    /// The lease duration in milliseconds.
     pub length_ms: u64,
-    /// When it was taken, by the holder's clock. For people.
+    /// When the lease was acquired, by the holder's clock. Only for display.
     pub taken_at: Timestamp,
-    /// When it was last renewed, by the holder's clock. For people.
+    /// When the lease was last renewed, by the holder's clock. Only for display.
     pub renewed_at: Timestamp,
-    /// When it is over unless it is renewed, by the holder's clock. For people.
+    /// When the lease expires unless it is renewed, by the holder's clock. Only for display.
     pub expires_at: Timestamp,
 }
 
 /// How a lease ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
-    /// Who ended it.
+pub struct LeaseEnd {
+    /// The user who ended the lease, as `user@host`.
     pub who: String,
-    /// Whether it was broken, and not given back.
+    /// Whether the lease was broken with `castrum unlock` rather than released.
     pub broken: bool,
 }
 
-/// One of the two things that a head points to.
+/// A file whose current version `lease.json` points to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Pinned {
+pub enum StateFile {
     /// `castrum.lock`.
     Lock,
-    /// The sealed keyring.
+    /// The encrypted keyring.
     Keyring,
 }
 
-impl Pinned {
-    /// The folder of its objects.
-    pub fn folder(self) -> &'static str {
+impl StateFile {
+    /// The prefix of this file's objects.
+    pub fn prefix(self) -> &'static str {
         match self {
             Self::Lock => "lock",
             Self::Keyring => "keyring",
         }
     }
 
-    /// The object with these bytes.
+    /// The name of the object with this digest.
     pub fn object(self, digest: &Digest) -> String {
-        format!("{}/{}", self.folder(), digest.as_str())
+        format!("{}/{}", self.prefix(), digest.as_str())
     }
 }
 
-impl Head {
-    /// The head of a place that nobody has used.
+impl LeaseRecord {
+    /// The record of an unused backend.
     pub fn new() -> Self {
         Self {
-            format_version: HEAD_FORMAT,
+            format_version: LEASE_FORMAT,
             token: 0,
             count: 0,
             lease: None,
@@ -125,14 +126,14 @@ impl Head {
         }
     }
 
-    /// The same, held by whoever `lease` makes it from the new token.
+    /// Returns the record after an acquisition. `lease` builds the lease from the new fencing token.
     #[must_use]
     pub fn taken(&self, lease: impl FnOnce(u64) -> Lease) -> Self {
         let token = self.token + 1;
         Self { token, count: self.count + 1, lease: Some(lease(token)), ..self.clone() }
     }
 
-    /// The same, renewed at `now`.
+    /// Returns the record after a renewal at `now`.
     #[must_use]
     pub fn renewed(&self, now: Timestamp) -> Self {
         let lease = self.lease.clone().map(|lease| Lease {
@@ -143,108 +144,109 @@ impl Head {
         Self { count: self.count + 1, lease, ..self.clone() }
     }
 
-    /// The same, held by nobody. The token grows when the lease is broken: it changed hands.
+    /// Returns the record without a lease. Breaking a lease increments the fencing token.
     #[must_use]
-    pub fn free(&self, ended: Ended) -> Self {
+    pub fn free(&self, ended: LeaseEnd) -> Self {
         let token = self.token + u64::from(ended.broken);
         Self { token, count: self.count + 1, lease: None, ended: Some(ended), ..self.clone() }
     }
 
-    /// What it points to.
-    pub fn pin(&self, what: Pinned) -> Option<&Digest> {
-        match what {
-            Pinned::Lock => self.lock.as_ref(),
-            Pinned::Keyring => self.keyring.as_ref(),
+    /// The digest of the current version of `file`.
+    pub fn pin(&self, file: StateFile) -> Option<&Digest> {
+        match file {
+            StateFile::Lock => self.lock.as_ref(),
+            StateFile::Keyring => self.keyring.as_ref(),
         }
     }
 
-    /// The same, pointing to something else.
+    /// Returns the record with `file` pointing to `digest`.
     #[must_use]
-    pub fn pinning(mut self, what: Pinned, digest: Digest) -> Self {
-        match what {
-            Pinned::Lock => self.lock = Some(digest),
-            Pinned::Keyring => self.keyring = Some(digest),
+    pub fn pinning(mut self, file: StateFile, digest: Digest) -> Self {
+        match file {
+            StateFile::Lock => self.lock = Some(digest),
+            StateFile::Keyring => self.keyring = Some(digest),
         }
         self
     }
 }
 
-impl Default for Head {
+impl Default for LeaseRecord {
     fn default() -> Self {
         Self::new()
     }
 }
 
-/// What somebody who wants a lease makes of what it sees.
+/// A waiter's conclusion about the lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// Nobody holds it: it may be taken from the version that was seen.
+pub enum LeaseVerdict {
+    /// The lease is free. It may be acquired with a CAS on the observed version.
     Free,
-    /// Whoever held it did not renew it for its whole length: it may be taken from the version that was seen.
-    Over,
-    /// It was seen to be renewed: its holder is at work.
+    /// The lease was not renewed for its full duration. It may be taken over with a CAS on the observed
+    /// version.
+    Expired,
+    /// The lease was renewed, so its holder is still running.
     Alive,
-    /// It cannot be told yet: look again, until then at the latest.
-    Unsure(Moment),
+    /// Undecided. Read the record again by this time at the latest.
+    Unsure(MonotonicTime),
 }
 
-/// What somebody who wants a lease has seen of it.
+/// Tracks how long a waiter has seen the lease unchanged.
 #[derive(Debug, Default)]
-pub struct Watch {
-    /// Which content, and when the answer that first showed it was in.
-    first: Option<(u64, Moment)>,
+pub struct LeaseWatcher {
+    /// The write count of the first record read, and when that response arrived.
+    first: Option<(u64, MonotonicTime)>,
 }
 
-impl Watch {
-    /// Takes in what an answer showed that was in at `answered`.
-    pub fn saw(&mut self, head: &Head, answered: Moment) -> Verdict {
-        let Some(lease) = &head.lease else { return Verdict::Free };
+impl LeaseWatcher {
+    /// Processes a record whose response arrived at `answered`.
+    pub fn observe(&mut self, head: &LeaseRecord, answered: MonotonicTime) -> LeaseVerdict {
+        let Some(lease) = &head.lease else { return LeaseVerdict::Free };
         match self.first {
             Some((count, since)) if count == head.count => {
                 let over = since.plus(lease.length_ms);
-                if answered >= over { Verdict::Over } else { Verdict::Unsure(over) }
+                if answered >= over { LeaseVerdict::Expired } else { LeaseVerdict::Unsure(over) }
             }
-            Some(_) => Verdict::Alive,
+            Some(_) => LeaseVerdict::Alive,
             None => {
                 self.first = Some((head.count, answered));
-                Verdict::Unsure(answered.plus(lease.length_ms))
+                LeaseVerdict::Unsure(answered.plus(lease.length_ms))
             }
         }
     }
 }
 
-/// How long a holder may go on, by its own clock.
+/// The period during which a holder may act, by its own clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Term {
+pub struct LeaseTerm {
     length_ms: u64,
-    renewed: Moment,
+    renewed: MonotonicTime,
 }
 
-impl Term {
-    /// A term that begins with a write that went through and was sent at `sent`.
-    pub fn new(length_ms: u64, sent: Moment) -> Self {
+impl LeaseTerm {
+    /// Starts a term with a successful write that was sent at `sent`.
+    pub fn new(length_ms: u64, sent: MonotonicTime) -> Self {
         Self { length_ms, renewed: sent }
     }
 
-    /// The term after one more write that went through; the first attempt to send it counts.
+    /// Extends the term after a successful write. `sent` is the time of the first attempt.
     #[must_use]
-    pub fn renewed(self, sent: Moment) -> Self {
+    pub fn renewed(self, sent: MonotonicTime) -> Self {
         Self { renewed: self.renewed.max(sent), ..self }
     }
 
-    /// When it should be renewed.
-    pub fn renews(&self) -> Moment {
+    /// When the lease is due for renewal.
+    pub fn renew_at(&self) -> MonotonicTime {
         self.renewed.plus(self.length_ms / 3)
     }
 
-    /// When nothing new may be begun any more.
-    pub fn ends(&self) -> Moment {
+    /// When the holder must stop starting new work.
+    pub fn ends_at(&self) -> MonotonicTime {
         self.renewed.plus(self.length_ms - self.length_ms / 6)
     }
 
-    /// Whether the holder holds.
-    pub fn holds(&self, now: Moment) -> bool {
-        now < self.ends()
+    /// Whether the term is still valid at `now`.
+    pub fn is_valid(&self, now: MonotonicTime) -> bool {
+        now < self.ends_at()
     }
 }
 

@@ -5,84 +5,87 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 
-use super::lease::{Moment, Term};
+use super::lease::{LeaseTerm, MonotonicTime};
 
-/// Now, by a clock that nobody sets and that goes on while the machine sleeps.
-pub fn moment() -> Moment {
+/// Reads `CLOCK_BOOTTIME`, which is monotonic and keeps running during suspend.
+pub fn monotonic_now() -> MonotonicTime {
     let time = clock_gettime(ClockId::Boottime);
     let (seconds, nanos) = (u64::try_from(time.tv_sec), u64::try_from(time.tv_nsec));
-    Moment(seconds.unwrap_or(0) * 1000 + nanos.unwrap_or(0) / 1_000_000)
+    MonotonicTime(seconds.unwrap_or(0) * 1000 + nanos.unwrap_or(0) / 1_000_000)
 }
 
-/// Why a lease is gone.
+/// The reason why a lease was lost.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Gone {
-    /// Somebody else has it.
-    #[error("the lease of `{place}` was taken over by {by}: this run has stopped and writes nothing more")]
+pub enum LeaseLost {
+    /// Another process took over the lease.
+    #[error(
+        "the lease on `{backend}` was taken over by {by}; this run has stopped and will write nothing more"
+    )]
     TakenOver {
-        /// The place.
-        place: String,
-        /// Who.
+        /// The name of the state backend.
+        backend: String,
+        /// The new holder.
         by: String,
     },
-    /// Somebody broke it with `unlock`, and nobody has it.
+    /// A user broke the lease with `castrum unlock`, and it is now free.
     #[error(
-        "the lease of `{place}` was broken by {by} with `castrum unlock`: this run has stopped and writes nothing more"
+        "the lease on `{backend}` was broken by {by} with `castrum unlock`; this run has stopped and will \
+         write nothing more"
     )]
     Broken {
-        /// The place.
-        place: String,
-        /// Who.
+        /// The name of the state backend.
+        backend: String,
+        /// The user who broke the lease.
         by: String,
     },
-    /// It could not be renewed before others may take it.
-    #[error("the lease of `{place}` could not be renewed in time ({cause}): this run has stopped")]
-    Late {
-        /// The place.
-        place: String,
-        /// Why.
+    /// The lease could not be renewed before its deadline.
+    #[error("failed to renew the lease on `{backend}` in time ({cause}); this run has stopped")]
+    Expired {
+        /// The name of the state backend.
+        backend: String,
+        /// The last renewal error.
         cause: String,
     },
 }
 
-/// The term of a lease that this process holds, or held.
+/// Tracks the validity of a lease that this process acquired.
 #[derive(Debug)]
-pub struct Tenure {
+pub struct LeaseGuard {
     ends: AtomicU64,
-    gone: watch::Sender<Option<Gone>>,
+    lost: watch::Sender<Option<LeaseLost>>,
 }
 
-impl Tenure {
-    /// The tenure of a term that has begun.
-    pub fn new(term: Term) -> Self {
-        Self { ends: AtomicU64::new(term.ends().0), gone: watch::Sender::new(None) }
+impl LeaseGuard {
+    /// Creates the guard for a newly acquired lease.
+    pub fn new(term: LeaseTerm) -> Self {
+        Self { ends: AtomicU64::new(term.ends_at().0), lost: watch::Sender::new(None) }
     }
 
-    /// Whether nothing was lost, and nobody can have taken over by now.
-    pub fn holds(&self) -> bool {
-        moment().0 < self.ends.load(Ordering::Acquire) && self.gone.borrow().is_none()
+    /// Whether the lease is neither known to be lost nor past its deadline.
+    pub fn is_held(&self) -> bool {
+        monotonic_now().0 < self.ends.load(Ordering::Acquire) && self.lost.borrow().is_none()
     }
 
-    /// Why it is gone, as soon as that is known.
-    pub fn gone(&self) -> Option<Gone> {
-        self.gone.borrow().clone()
+    /// The reason why the lease was lost, once it is known.
+    pub fn lost(&self) -> Option<LeaseLost> {
+        self.lost.borrow().clone()
     }
 
-    /// Waits until it is gone.
+    /// Waits until the lease is known to be lost.
     pub async fn wait(&self) {
-        let mut gone = self.gone.subscribe();
-        if gone.wait_for(Option::is_some).await.is_err() {
+        let mut lost = self.lost.subscribe();
+        if lost.wait_for(Option::is_some).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    pub(super) fn renewed(&self, term: Term) {
-        self.ends.store(term.ends().0, Ordering::Release);
+    pub(super) fn renewed(&self, term: LeaseTerm) {
+        self.ends.store(term.ends_at().0, Ordering::Release);
     }
 
-    pub(super) fn lose(&self, why: Gone) {
-        self.gone.send_modify(|gone| {
-            gone.get_or_insert(why);
+    pub(super) fn lose(&self, reason: LeaseLost) {
+        self.lost.send_modify(|lost| {
+            lost.get_or_insert(reason);
         });
     }
 }

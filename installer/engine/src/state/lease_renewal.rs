@@ -11,46 +11,49 @@ use castrum_model::names::Digest;
 use castrum_provider::Clock as _;
 use tokio::sync::{mpsc, oneshot};
 
-use super::backend::{Kept, Place, PlaceError, Version, When};
-use super::lease::{Ended, HEAD_FORMAT, Head, Lease, Moment, Pinned, Term, Verdict, Watch};
-use super::lease_guard::{Gone, Tenure, moment};
+use super::backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
+use super::lease::{
+    LEASE_FORMAT, Lease, LeaseEnd, LeaseRecord, LeaseTerm, LeaseVerdict, LeaseWatcher, MonotonicTime,
+    StateFile,
+};
+use super::lease_guard::{LeaseGuard, LeaseLost, monotonic_now};
 use crate::clock::SystemClock;
 use crate::text::{clean, utc};
 
-/// The object that everything hangs on.
-pub const HEAD: &str = "lease.json";
-/// The object by which a place shows that it refuses.
+/// The name of the lease object, which points to all other state.
+pub const LEASE_OBJECT: &str = "lease.json";
+/// The object used to test that the backend enforces conditional writes.
 const PROBE: &str = "probe";
-/// Whether a lease must be renewed is looked at this often, and after a failure it is tried again.
+/// The interval between renewal checks, and between retries of a failed write.
 const TICK: Duration = Duration::from_millis(200);
 
-/// What a keeper is asked for.
-pub enum Ask {
-    /// Let this count from now on.
-    Pin(Pinned, Digest, oneshot::Sender<Result<(), Gone>>),
-    /// Give the lease back.
+/// A request to the lease renewer.
+pub enum RenewerRequest {
+    /// Makes the digest the current version of the file.
+    Pin(StateFile, Digest, oneshot::Sender<Result<(), LeaseLost>>),
+    /// Releases the lease.
     Release(oneshot::Sender<()>),
 }
 
-/// Why a lease was not had.
+/// An error from acquiring the lease.
 #[derive(Debug, thiserror::Error)]
-pub enum TakeError {
-    /// Somebody has it and is at work.
-    #[error("another command is at work on this cluster: {}", told(.0))]
+pub enum AcquireLeaseError {
+    /// A running command holds the lease.
+    #[error("another command is changing this cluster: {}", describe_lease(.0))]
     Held(Box<Lease>),
-    /// The place does not do what it must.
-    #[error("`{0}` writes although it was asked not to: it cannot keep two commands apart")]
-    Careless(String),
-    /// The place cannot be used.
+    /// The backend ignores write preconditions.
+    #[error("`{0}` ignores conditional writes, so it cannot prevent concurrent commands")]
+    NoConditionalWrites(String),
+    /// The backend failed.
     #[error(transparent)]
-    Place(#[from] PlaceError),
+    Backend(#[from] BackendError),
 }
 
-/// Who holds a lease, for people.
-pub fn told(lease: &Lease) -> String {
+/// Describes a lease and its holder for messages.
+pub fn describe_lease(lease: &Lease) -> String {
     let Lease { holder, who, taken_at, expires_at, id, .. } = lease;
     let text = format!(
-        "`castrum {}` of {who}, process {}, since {}, until {} unless it is renewed (lease `{id}`)",
+        "`castrum {}` from {who} (process {}, since {}, expires {} unless renewed, lease `{id}`)",
         holder.verb,
         holder.pid,
         utc(*taken_at),
@@ -59,98 +62,112 @@ pub fn told(lease: &Lease) -> String {
     clean(&text)
 }
 
-/// Reads the head of a place; a new one if there is none.
-pub async fn head(place: &dyn Place) -> Result<(Head, Option<Version>), PlaceError> {
-    match place.read(HEAD).await? {
-        None => Ok((Head::new(), None)),
-        Some(Kept { bytes, version }) => Ok((parse(place, &bytes)?, Some(version))),
+/// Reads `lease.json`. Returns an empty record if it does not exist.
+pub async fn read_record(
+    backend: &dyn StateBackend,
+) -> Result<(LeaseRecord, Option<ObjectVersion>), BackendError> {
+    match backend.read(LEASE_OBJECT).await? {
+        None => Ok((LeaseRecord::new(), None)),
+        Some(StoredObject { bytes, version }) => Ok((parse(backend, &bytes)?, Some(version))),
     }
 }
 
-fn parse(place: &dyn Place, bytes: &[u8]) -> Result<Head, PlaceError> {
-    let spoilt = |cause: &str| PlaceError::Spoilt {
-        place: place.name(),
-        name: HEAD.to_owned(),
+fn parse(backend: &dyn StateBackend, bytes: &[u8]) -> Result<LeaseRecord, BackendError> {
+    let corrupt = |cause: &str| BackendError::Corrupt {
+        backend: backend.name(),
+        name: LEASE_OBJECT.to_owned(),
         cause: cause.to_owned(),
     };
-    let value: serde_json::Value = serde_json::from_slice(bytes).map_err(|_| spoilt("it is not JSON"))?;
-    if value["format_version"] != HEAD_FORMAT {
-        return Err(spoilt("another version of Castrum wrote it"));
+    let value: serde_json::Value =
+        serde_json::from_slice(bytes).map_err(|_| corrupt("it is not valid JSON"))?;
+    if value["format_version"] != LEASE_FORMAT {
+        return Err(corrupt("it was written by another version of Castrum"));
     }
-    serde_json::from_value(value).map_err(|_| spoilt("it is not what a lease looks like"))
+    serde_json::from_value(value).map_err(|_| corrupt("it is not a valid lease record"))
 }
 
-fn text(head: &Head) -> Bytes {
+fn text(head: &LeaseRecord) -> Bytes {
     Bytes::from(serde_json::to_vec_pretty(head).unwrap_or_default())
 }
 
-/// How a write ended.
-enum Written {
-    /// It is there.
-    Done(Version),
-    /// It is not there, and something else is.
-    Passed(Head),
-    /// It was not there when last looked, and nothing else was.
-    Unknown(PlaceError),
+/// The outcome of a conditional write.
+enum WriteOutcome {
+    /// The write succeeded.
+    Done(ObjectVersion),
+    /// Another process wrote this record instead.
+    Superseded(LeaseRecord),
+    /// The write was not confirmed, and no other write was observed.
+    Unknown(BackendError),
 }
 
-/// Writes a head once, and finds out what came of it.
-async fn write(place: &dyn Place, next: &Head, seen: Option<&Version>) -> Written {
+/// Writes the record once. After an error, reads it back to determine the outcome.
+async fn write(
+    backend: &dyn StateBackend,
+    next: &LeaseRecord,
+    expected: Option<&ObjectVersion>,
+) -> WriteOutcome {
     let bytes = text(next);
-    let when = seen.map_or(When::Absent, |version| When::Is(version.clone()));
-    let error = match place.write(HEAD, bytes.clone(), when).await {
-        Ok(version) => return Written::Done(version),
+    let when = expected.map_or(WriteCondition::Absent, |version| WriteCondition::Matches(version.clone()));
+    let error = match backend.write(LEASE_OBJECT, bytes.clone(), when).await {
+        Ok(version) => return WriteOutcome::Done(version),
         Err(error) => error,
     };
-    match place.read(HEAD).await {
-        Ok(Some(kept)) if kept.bytes == bytes => Written::Done(kept.version),
-        Ok(kept) if kept.as_ref().map(|kept| &kept.version) == seen => Written::Unknown(error),
-        Ok(Some(kept)) => match parse(place, &kept.bytes) {
-            Ok(head) => Written::Passed(head),
-            Err(error) => Written::Unknown(error),
+    match backend.read(LEASE_OBJECT).await {
+        Ok(Some(stored)) if stored.bytes == bytes => WriteOutcome::Done(stored.version),
+        Ok(stored) if stored.as_ref().map(|stored| &stored.version) == expected => {
+            WriteOutcome::Unknown(error)
+        }
+        Ok(Some(stored)) => match parse(backend, &stored.bytes) {
+            Ok(head) => WriteOutcome::Superseded(head),
+            Err(error) => WriteOutcome::Unknown(error),
         },
-        Ok(None) => Written::Passed(Head::new()),
-        Err(error) => Written::Unknown(error),
+        Ok(None) => WriteOutcome::Superseded(LeaseRecord::new()),
+        Err(error) => WriteOutcome::Unknown(error),
     }
 }
 
-/// Makes sure that a place refuses what it must refuse.
-async fn probe(place: &dyn Place) -> Result<(), TakeError> {
-    let careless = || TakeError::Careless(place.name());
-    let create = || place.write(PROBE, Bytes::from_static(b"castrum\n"), When::Absent);
+/// Checks that the backend rejects writes whose precondition fails.
+async fn probe(backend: &dyn StateBackend) -> Result<(), AcquireLeaseError> {
+    let unsupported = || AcquireLeaseError::NoConditionalWrites(backend.name());
+    let create = || backend.write(PROBE, Bytes::from_static(b"castrum\n"), WriteCondition::Absent);
     match create().await {
-        Err(PlaceError::Conflict { .. }) => {}
+        Err(BackendError::Conflict { .. }) => {}
         Ok(_) => match create().await {
-            Err(PlaceError::Conflict { .. }) => {}
-            Ok(_) => return Err(careless()),
+            Err(BackendError::Conflict { .. }) => {}
+            Ok(_) => return Err(unsupported()),
             Err(error) => return Err(error.into()),
         },
         Err(error) => return Err(error.into()),
     }
-    let never =
-        Version { tag: Some("\"00000000000000000000000000000000\"".into()), number: Some("1".into()) };
-    match place.write(PROBE, Bytes::from_static(b"careless\n"), When::Is(never)).await {
-        Err(PlaceError::Conflict { .. }) => Ok(()),
-        Ok(_) => Err(careless()),
+    let never = ObjectVersion {
+        etag: Some("\"00000000000000000000000000000000\"".into()),
+        generation: Some("1".into()),
+    };
+    match backend.write(PROBE, Bytes::from_static(b"unconditional\n"), WriteCondition::Matches(never)).await {
+        Err(BackendError::Conflict { .. }) => Ok(()),
+        Ok(_) => Err(unsupported()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Takes the lease: at once if it is free, after its whole length if its holder is silent. `wait` is told whom it waits for.
-pub async fn take(
-    place: Arc<dyn Place>,
+/// Acquires the lease: immediately if it is free, or after its full duration if the holder does not renew it.
+/// Calls `wait` once before waiting.
+pub async fn acquire(
+    backend: Arc<dyn StateBackend>,
     lease: impl Fn(u64) -> Lease,
     wait: &(dyn Fn(&Lease) + Sync),
-) -> Result<Keeper, TakeError> {
-    probe(&*place).await?;
-    let (mut watch, mut told) = (Watch::default(), false);
+) -> Result<LeaseRenewer, AcquireLeaseError> {
+    probe(&*backend).await?;
+    let (mut watch, mut notified) = (LeaseWatcher::default(), false);
     loop {
-        let (head, version) = head(&*place).await?;
-        let answered = moment();
-        match (watch.saw(&head, answered), &head.lease) {
-            (Verdict::Alive, Some(lease)) => return Err(TakeError::Held(Box::new(lease.clone()))),
-            (Verdict::Unsure(until), Some(lease)) => {
-                if !std::mem::replace(&mut told, true) {
+        let (head, version) = read_record(&*backend).await?;
+        let answered = monotonic_now();
+        match (watch.observe(&head, answered), &head.lease) {
+            (LeaseVerdict::Alive, Some(lease)) => {
+                return Err(AcquireLeaseError::Held(Box::new(lease.clone())));
+            }
+            (LeaseVerdict::Unsure(until), Some(lease)) => {
+                if !std::mem::replace(&mut notified, true) {
                     wait(lease);
                 }
                 let left = until.0.saturating_sub(answered.0).clamp(1, lease.length_ms / 6);
@@ -160,143 +177,148 @@ pub async fn take(
             _ => {}
         }
         let next = head.taken(&lease);
-        let sent = moment();
-        match write(&*place, &next, version.as_ref()).await {
-            Written::Done(version) => return Ok(Keeper::new(place, next, version, sent)),
-            // Somebody was faster, and is watched from now on.
-            Written::Passed(_) => {}
-            Written::Unknown(error) => return Err(error.into()),
+        let sent = monotonic_now();
+        match write(&*backend, &next, version.as_ref()).await {
+            WriteOutcome::Done(version) => return Ok(LeaseRenewer::new(backend, next, version, sent)),
+            // Another process acquired the lease first. Watch its lease from now on.
+            WriteOutcome::Superseded(_) => {}
+            WriteOutcome::Unknown(error) => return Err(error.into()),
         }
     }
 }
 
 /// Breaks the lease with this id; `None` if there is no such lease.
-pub async fn unlock(place: &dyn Place, id: &str, who: &str) -> Result<Option<Lease>, PlaceError> {
-    let (head, version) = head(place).await?;
+pub async fn unlock(backend: &dyn StateBackend, id: &str, who: &str) -> Result<Option<Lease>, BackendError> {
+    let (head, version) = read_record(backend).await?;
     let Some(lease) = head.lease.clone().filter(|lease| lease.id == id) else { return Ok(None) };
-    let ended = Ended { who: who.to_owned(), broken: true };
-    match write(place, &head.free(ended), version.as_ref()).await {
-        Written::Done(_) => Ok(Some(lease)),
-        // A holder that renews is faster than people; the id stays the same as long as it is the same holder.
-        Written::Passed(head) if head.lease.as_ref().is_some_and(|lease| lease.id == id) => {
-            Box::pin(unlock(place, id, who)).await
+    let ended = LeaseEnd { who: who.to_owned(), broken: true };
+    match write(backend, &head.free(ended), version.as_ref()).await {
+        WriteOutcome::Done(_) => Ok(Some(lease)),
+        // The same holder renewed the lease in the meantime, so retry.
+        WriteOutcome::Superseded(head) if head.lease.as_ref().is_some_and(|lease| lease.id == id) => {
+            Box::pin(unlock(backend, id, who)).await
         }
-        Written::Passed(_) => Ok(None),
-        Written::Unknown(error) => Err(error),
+        WriteOutcome::Superseded(_) => Ok(None),
+        WriteOutcome::Unknown(error) => Err(error),
     }
 }
 
-/// Holds a lease.
-pub struct Keeper {
-    place: Arc<dyn Place>,
-    head: Head,
-    version: Version,
-    term: Term,
-    tenure: Arc<Tenure>,
+/// Holds a lease and renews it in the background.
+pub struct LeaseRenewer {
+    backend: Arc<dyn StateBackend>,
+    head: LeaseRecord,
+    version: ObjectVersion,
+    term: LeaseTerm,
+    guard: Arc<LeaseGuard>,
 }
 
-impl Keeper {
-    fn new(place: Arc<dyn Place>, head: Head, version: Version, sent: Moment) -> Self {
+impl LeaseRenewer {
+    fn new(
+        backend: Arc<dyn StateBackend>,
+        head: LeaseRecord,
+        version: ObjectVersion,
+        sent: MonotonicTime,
+    ) -> Self {
         let length = head.lease.as_ref().map_or(0, |lease| lease.length_ms);
-        let term = Term::new(length, sent);
-        Self { place, head, version, term, tenure: Arc::new(Tenure::new(term)) }
+        let term = LeaseTerm::new(length, sent);
+        Self { backend, head, version, term, guard: Arc::new(LeaseGuard::new(term)) }
     }
 
-    /// Whether it still holds; for whoever begins things.
-    pub fn tenure(&self) -> Arc<Tenure> {
-        Arc::clone(&self.tenure)
+    /// The guard that tells other tasks whether the lease is still held.
+    pub fn guard(&self) -> Arc<LeaseGuard> {
+        Arc::clone(&self.guard)
     }
 
-    /// What the place said when the lease was taken.
-    pub fn head(&self) -> &Head {
+    /// The record as of the acquisition.
+    pub fn head(&self) -> &LeaseRecord {
         &self.head
     }
 
-    /// Keeps the lease until it is given back or gone.
-    pub async fn keep(mut self, mut asks: mpsc::Receiver<Ask>) {
-        let mut gone = None;
+    /// Renews the lease and serves requests until the lease is released.
+    pub async fn run(mut self, mut requests: mpsc::Receiver<RenewerRequest>) {
+        let mut lost = None;
         loop {
             tokio::select! {
-                ask = asks.recv() => match ask {
-                    Some(Ask::Pin(what, digest, answer)) => {
-                        let next = self.head.renewed(SystemClock.now()).pinning(what, digest);
-                        let ended = match gone.clone() { None => self.swap(next).await, Some(gone) => Err(gone) };
-                        gone = ended.clone().err();
+                request = requests.recv() => match request {
+                    Some(RenewerRequest::Pin(file, digest, answer)) => {
+                        let next = self.head.renewed(SystemClock.now()).pinning(file, digest);
+                        let ended = match lost.clone() { None => self.swap(next).await, Some(lost) => Err(lost) };
+                        lost = ended.clone().err();
                         let _ = answer.send(ended);
                     }
-                    Some(Ask::Release(answer)) => {
-                        if gone.is_none() {
-                            // Whatever comes of it: a lease that is not given back ends by itself.
+                    Some(RenewerRequest::Release(answer)) => {
+                        if lost.is_none() {
+                            // Ignore errors, because an unreleased lease expires on its own.
                             let who = self.head.lease.as_ref().map(|lease| lease.who.clone()).unwrap_or_default();
-                            let _ = self.swap(self.head.free(Ended { who, broken: false })).await;
+                            let _ = self.swap(self.head.free(LeaseEnd { who, broken: false })).await;
                         }
                         let _ = answer.send(());
                         return;
                     }
                     None => return,
                 },
-                () = tokio::time::sleep(TICK), if gone.is_none() => {
-                    if moment() >= self.term.renews() {
+                () = tokio::time::sleep(TICK), if lost.is_none() => {
+                    if monotonic_now() >= self.term.renew_at() {
                         let next = self.head.renewed(SystemClock.now());
-                        gone = self.swap(next).await.err();
+                        lost = self.swap(next).await.err();
                     }
                 }
             }
         }
     }
 
-    /// Puts `next` in the place of the head, as long as the term lasts.
-    async fn swap(&mut self, next: Head) -> Result<(), Gone> {
-        let sent = moment();
-        let mut cause = "this process stood still".to_owned();
+    /// Replaces the record with `next`, retrying until the term ends.
+    async fn swap(&mut self, next: LeaseRecord) -> Result<(), LeaseLost> {
+        let sent = monotonic_now();
+        let mut cause = "this process was suspended".to_owned();
         loop {
-            let left = self.term.ends().0.saturating_sub(moment().0);
+            let left = self.term.ends_at().0.saturating_sub(monotonic_now().0);
             if left == 0 {
-                return Err(self.late(cause).await);
+                return Err(self.expire(cause).await);
             }
-            let write = write(&*self.place, &next, Some(&self.version));
+            let write = write(&*self.backend, &next, Some(&self.version));
             match tokio::time::timeout(Duration::from_millis(left), write).await {
-                Ok(Written::Done(version)) => {
-                    // The first time that it was sent: it may have been that one which went through.
+                Ok(WriteOutcome::Done(version)) => {
+                    // Count from the first attempt, because that may be the one that succeeded.
                     self.term = self.term.renewed(sent);
-                    self.tenure.renewed(self.term);
+                    self.guard.renewed(self.term);
                     (self.head, self.version) = (next, version);
                     return Ok(());
                 }
-                Ok(Written::Passed(head)) => return Err(self.lose(self.successor(&head))),
-                Ok(Written::Unknown(error)) => cause = error.to_string(),
-                Err(_) => "no answer in time".clone_into(&mut cause),
+                Ok(WriteOutcome::Superseded(head)) => return Err(self.lose(self.loss_reason(&head))),
+                Ok(WriteOutcome::Unknown(error)) => cause = error.to_string(),
+                Err(_) => "the request timed out".clone_into(&mut cause),
             }
             tokio::time::sleep(TICK).await;
         }
     }
 
-    /// The term is over, so nothing new is begun by now. Who has the lease is looked up only to be told.
-    async fn late(&self, cause: String) -> Gone {
-        let late = Gone::Late { place: self.place.name(), cause };
-        let why = match tokio::time::timeout(Duration::from_secs(5), head(&*self.place)).await {
+    /// Marks the lease as lost after its term has ended. Reads the current holder only for the error message.
+    async fn expire(&self, cause: String) -> LeaseLost {
+        let late = LeaseLost::Expired { backend: self.backend.name(), cause };
+        let reason = match tokio::time::timeout(Duration::from_secs(5), read_record(&*self.backend)).await {
             Ok(Ok((head, _))) if head.token != self.head.token || head.lease.is_none() => {
-                self.successor(&head)
+                self.loss_reason(&head)
             }
             _ => late,
         };
-        self.lose(why)
+        self.lose(reason)
     }
 
-    fn successor(&self, head: &Head) -> Gone {
-        let place = self.place.name();
+    fn loss_reason(&self, head: &LeaseRecord) -> LeaseLost {
+        let backend = self.backend.name();
         match (&head.lease, &head.ended) {
-            (Some(lease), _) => Gone::TakenOver { place, by: told(lease) },
-            (None, Some(Ended { who, broken: true })) => Gone::Broken { place, by: clean(who) },
+            (Some(lease), _) => LeaseLost::TakenOver { backend, by: describe_lease(lease) },
+            (None, Some(LeaseEnd { who, broken: true })) => LeaseLost::Broken { backend, by: clean(who) },
             (None, ended) => {
-                let who = ended.as_ref().map_or("somebody", |ended| &ended.who);
-                Gone::TakenOver { place, by: format!("{}, who has given it back since", clean(who)) }
+                let who = ended.as_ref().map_or("another user", |ended| &ended.who);
+                LeaseLost::TakenOver { backend, by: format!("{}, who has since released it", clean(who)) }
             }
         }
     }
 
-    fn lose(&self, why: Gone) -> Gone {
-        self.tenure.lose(why.clone());
-        why
+    fn lose(&self, reason: LeaseLost) -> LeaseLost {
+        self.guard.lose(reason.clone());
+        reason
     }
 }

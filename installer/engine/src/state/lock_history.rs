@@ -5,36 +5,39 @@
 
 use castrum_planner::lock::Lock;
 
-/// Which lock file counts.
+/// The result of comparing the local lock file with the one in the bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Lineage {
-    /// There is none.
+pub enum LockFileChoice {
+    /// Neither exists.
     None,
-    /// The one here; the place has none.
-    Here(Lock),
-    /// The place's, and the one here is the same.
+    /// Only the local one exists.
+    Local(Lock),
+    /// Both are equal.
     Both(Lock),
-    /// The place's; the one here is missing or behind.
-    There(Lock),
-    /// Neither: they are two histories.
-    Strayed,
+    /// The bucket's copy wins, because the local one is missing or older.
+    Remote(Lock),
+    /// The two have diverged.
+    Diverged,
 }
 
-/// Which of the two counts; `before` says whether the one here counted in the place before.
-pub fn lineage<E>(
-    here: Option<Lock>,
-    there: Option<Lock>,
-    before: impl FnOnce(&Lock) -> Result<bool, E>,
-) -> Result<Lineage, E> {
-    Ok(match (here, there) {
-        (None, None) => Lineage::None,
-        (Some(here), None) => Lineage::Here(here),
-        (None, Some(there)) => Lineage::There(there),
-        (Some(here), Some(there)) if here == there => Lineage::Both(there),
-        (Some(here), Some(there)) if here.pins.cluster_id == there.pins.cluster_id && before(&here)? => {
-            Lineage::There(there)
+/// Chooses the authoritative lock file. `was_in_bucket` reports whether the local one is an earlier version
+/// from the bucket.
+pub fn choose_lock_file<E>(
+    local: Option<Lock>,
+    remote: Option<Lock>,
+    was_in_bucket: impl FnOnce(&Lock) -> Result<bool, E>,
+) -> Result<LockFileChoice, E> {
+    Ok(match (local, remote) {
+        (None, None) => LockFileChoice::None,
+        (Some(local), None) => LockFileChoice::Local(local),
+        (None, Some(remote)) => LockFileChoice::Remote(remote),
+        (Some(local), Some(remote)) if local == remote => LockFileChoice::Both(remote),
+        (Some(local), Some(remote))
+            if local.pins.cluster_id == remote.pins.cluster_id && was_in_bucket(&local)? =>
+        {
+            LockFileChoice::Remote(remote)
         }
-        (Some(_), Some(_)) => Lineage::Strayed,
+        (Some(_), Some(_)) => LockFileChoice::Diverged,
     })
 }
 
@@ -45,28 +48,28 @@ mod tests {
 
     use super::*;
 
-    fn lock(cluster: u8, founder: Option<&str>) -> Lock {
+    fn lock(cluster: u8, bootstrap_node: Option<&str>) -> Lock {
         let mut lock = Lock::new(ClusterId::from_bytes([cluster; 6]), "demo".parse().expect("a name"));
-        if let Some(node) = founder {
+        if let Some(node) = bootstrap_node {
             let (component, node) = ("etcd".parse().expect("a name"), node.parse().expect("a name"));
             lock.state.apply(StateChange::SetBootstrapNode { component, node, replaces: None });
         }
         lock
     }
 
-    fn of(here: Option<Lock>, there: Option<Lock>, before: bool) -> Lineage {
-        lineage::<()>(here, there, |_| Ok(before)).expect("nothing fails here")
+    fn choose(local: Option<Lock>, remote: Option<Lock>, was_in_bucket: bool) -> LockFileChoice {
+        choose_lock_file::<()>(local, remote, |_| Ok(was_in_bucket)).expect("nothing fails here")
     }
 
     #[test]
-    fn the_place_counts_unless_it_has_nothing_and_two_histories_are_refused() {
+    fn bucket_wins_unless_empty_or_diverged() {
         let (old, new) = (lock(1, None), lock(1, Some("masters-1")));
-        assert_eq!(of(None, None, true), Lineage::None);
-        assert_eq!(of(Some(new.clone()), None, false), Lineage::Here(new.clone()));
-        assert_eq!(of(None, Some(new.clone()), false), Lineage::There(new.clone()));
-        assert_eq!(of(Some(new.clone()), Some(new.clone()), false), Lineage::Both(new.clone()));
-        assert_eq!(of(Some(old.clone()), Some(new.clone()), true), Lineage::There(new.clone()));
-        assert_eq!(of(Some(new.clone()), Some(old), false), Lineage::Strayed);
-        assert_eq!(of(Some(lock(2, None)), Some(new), true), Lineage::Strayed, "another cluster");
+        assert_eq!(choose(None, None, true), LockFileChoice::None);
+        assert_eq!(choose(Some(new.clone()), None, false), LockFileChoice::Local(new.clone()));
+        assert_eq!(choose(None, Some(new.clone()), false), LockFileChoice::Remote(new.clone()));
+        assert_eq!(choose(Some(new.clone()), Some(new.clone()), false), LockFileChoice::Both(new.clone()));
+        assert_eq!(choose(Some(old.clone()), Some(new.clone()), true), LockFileChoice::Remote(new.clone()));
+        assert_eq!(choose(Some(new.clone()), Some(old), false), LockFileChoice::Diverged);
+        assert_eq!(choose(Some(lock(2, None)), Some(new), true), LockFileChoice::Diverged, "another cluster");
     }
 }

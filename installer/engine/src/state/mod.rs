@@ -1,9 +1,12 @@
-//! Project state: the blueprint, `castrum.lock`, and `.castrum/` with the journal, the keyring and the command lock.
+//! Project state: the blueprint, `castrum.lock`, and `.castrum/` with the journal, the keyring and the
+//! command lock.
 //!
-//! Files are written whole or not at all. Deleting `.castrum/` loses history and the keyring, never the cluster.
+//! Files are written atomically. Deleting `.castrum/` loses the history and the keyring, but never the
+//! cluster.
 //!
-//! A blueprint may name an object store for its state. Then the lease, the keyring, the journal and the lock file that
-//! counts lie there (see [`Shared`]), and `castrum.lock` beside the blueprint is a copy for version control.
+//! A blueprint may name an object store for its state. The lease, the keyring, the journal and the
+//! authoritative lock file are then stored there (see [`RemoteState`]), and the local `castrum.lock` is a
+//! copy for version control.
 
 mod backend;
 mod blueprint_file;
@@ -23,53 +26,53 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use castrum_config::blueprint::StatePlace;
+use castrum_config::blueprint::StateBackendConfig;
 use castrum_model::names::{ClusterId, ClusterName, Digest};
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use castrum_planner::lock::{Lock, LockError};
 use castrum_provider::Clock as _;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::clock::SystemClock;
 
-pub use backend::{Kept, Place, PlaceError, Version, When};
+pub use backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
 pub use blueprint_file::{ReadBlueprintError, is_stream, read_blueprint};
 pub use bucket::Bucket;
 use castrum_artifacts::atomic;
-pub use file_lock::{Guard, Holder};
+pub use file_lock::{CommandLock, LockHolder};
 pub use journal::{Journal, read_journal, runs};
 pub use lease::Lease;
-pub(crate) use lease::Pinned;
-pub use lease_guard::{Gone, Tenure};
-pub use lease_renewal::{TakeError, told};
-use lock_history::{Lineage, lineage};
-pub use remote::Shared;
+pub(crate) use lease::StateFile;
+pub use lease_guard::{LeaseGuard, LeaseLost};
+pub use lease_renewal::{AcquireLeaseError, describe_lease};
+use lock_history::{LockFileChoice, choose_lock_file};
+pub use remote::RemoteState;
 
-/// Why the project folder cannot be used.
+/// An error from reading or writing a project's state.
 #[derive(Debug, thiserror::Error)]
 pub enum ProjectError {
     /// A file cannot be read.
     #[error("cannot read `{}`", path.display())]
     Read {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// A file cannot be written.
     #[error("cannot write `{}`", path.display())]
     Write {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// The lock file cannot be used.
-    #[error("`{}` cannot be used", path.display())]
+    /// The lock file is invalid.
+    #[error("cannot use the lock file `{}`", path.display())]
     Lock {
-        /// Which.
+        /// The lock file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: LockError,
     },
     /// The lock file belongs to another cluster than the blueprint.
@@ -82,87 +85,87 @@ pub enum ProjectError {
         /// The name in the blueprint.
         declared: ClusterName,
     },
-    /// Another command is at work.
-    #[error("another command is at work on this cluster: {holder}")]
-    Held {
-        /// Who.
+    /// Another command holds the lock.
+    #[error("another command is changing this cluster: {holder}")]
+    Locked {
+        /// A description of the other command.
         holder: String,
     },
-    /// The system gives no random numbers.
-    #[error("the system gives no random numbers")]
+    /// The system's random number generator failed.
+    #[error("failed to generate random bytes")]
     Random,
-    /// The place of the state cannot be used.
+    /// The state backend failed.
     #[error(transparent)]
     State(#[from] StateError),
-    /// The lock file here and the one in the place of the state are two histories.
-    #[error("`{}` and the lock file in `{place}` are not of one history", path.display())]
-    Strayed {
-        /// The one here.
+    /// The local lock file and the one in the state backend have diverged.
+    #[error("`{}` has diverged from the lock file in `{backend}`", path.display())]
+    Diverged {
+        /// The local lock file.
         path: PathBuf,
-        /// The place.
-        place: String,
+        /// The name of the state backend.
+        backend: String,
     },
 }
 
-/// Why the state in an object store cannot be used.
+/// An error from the remote state.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The place.
+    /// The backend failed.
     #[error(transparent)]
-    Place(#[from] PlaceError),
-    /// The lease that this command had.
+    Backend(#[from] BackendError),
+    /// This command lost its lease.
     #[error(transparent)]
-    Gone(#[from] Gone),
-    /// Something was to be written without a lease.
-    #[error("nothing is written to `{place}` without its lease")]
+    LeaseLost(#[from] LeaseLost),
+    /// A write was attempted without the lease.
+    #[error("cannot write to `{backend}` without holding its lease")]
     NoLease {
-        /// The place.
-        place: String,
+        /// The name of the state backend.
+        backend: String,
     },
-    /// The thread of the network cannot be started.
-    #[error("cannot start the thread that speaks to the place of the state")]
+    /// The I/O thread for the backend could not be started.
+    #[error("failed to start the thread for the state backend")]
     Thread(#[source] io::Error),
 }
 
 impl StateError {
-    /// What a person can do about it.
-    pub fn remedy(&self) -> String {
+    /// Returns the suggested next step for the user.
+    pub fn hint(&self) -> String {
         match self {
-            Self::Place(error) => error.remedy().to_owned(),
-            Self::Gone(_) => {
-                "wait until the other has ended; the next `castrum apply` goes on from there".to_owned()
+            Self::Backend(error) => error.hint().to_owned(),
+            Self::LeaseLost(_) => {
+                "wait for any other command to finish, then run `castrum apply` to continue".to_owned()
             }
-            Self::NoLease { .. } | Self::Thread(_) => "run it again".to_owned(),
+            Self::NoLease { .. } | Self::Thread(_) => "run the command again".to_owned(),
         }
     }
 }
 
-/// One project folder.
+/// A project: a blueprint and the state that belongs to it.
 #[derive(Debug)]
 pub struct Project {
     blueprint: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     writing: Mutex<()>,
-    shared: Option<Arc<Shared>>,
+    remote: Option<Arc<RemoteState>>,
     /// The cluster name in the blueprint, once that is parsed.
     name: Option<ClusterName>,
 }
 
 impl Project {
-    /// The project of a blueprint file; all else is beside it.
-    pub fn of(blueprint: &Path) -> Self {
-        let folder = match blueprint.parent() {
+    /// Creates the project for a blueprint file. All other files are in the blueprint's directory.
+    pub fn for_blueprint(blueprint: &Path) -> Self {
+        let dir = match blueprint.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
             _ => PathBuf::from("."),
         };
-        Self { blueprint: blueprint.to_owned(), folder, writing: Mutex::new(()), shared: None, name: None }
+        Self { blueprint: blueprint.to_owned(), dir, writing: Mutex::new(()), remote: None, name: None }
     }
 
     /// Binds the project to the cluster `name`: reading the lock file of another cluster is an error from now on. The local
     /// lock file is checked immediately, and the one in a state bucket when the bucket is first used.
     pub fn for_cluster(self, name: &ClusterName) -> Result<Self, ProjectError> {
         let project = Self { name: Some(name.clone()), ..self };
-        match project.lock_here() {
+        match project.local_lock() {
             Err(error @ ProjectError::OtherCluster { .. }) => Err(error),
             // Commands that need the lock file report other errors when they read it.
             _ => Ok(project),
@@ -171,25 +174,25 @@ impl Project {
 
     /// Fails if the state bucket is unreachable or holds the lock file of another cluster.
     pub fn check_bucket(&self) -> Result<(), ProjectError> {
-        match self.shared.as_ref().map(|shared| self.lock_in_bucket(shared)) {
+        match self.remote.as_ref().map(|remote| self.lock_in_bucket(remote)) {
             // A damaged lock file must not prevent `unlock` or `events`.
             None | Some(Ok(_) | Err(ProjectError::Lock { .. })) => Ok(()),
             Some(Err(error)) => Err(error),
         }
     }
 
-    /// The same project, with its state where the blueprint says. Nothing is asked yet.
-    pub fn with_state(self, state: Option<&StatePlace>) -> Result<Self, StateError> {
+    /// Attaches the state backend that the blueprint names. Sends no request.
+    pub fn with_state(self, state: Option<&StateBackendConfig>) -> Result<Self, StateError> {
         let Some(state) = state else { return Ok(self) };
         let bucket = Arc::new(Bucket::open(state)?);
-        let shared =
-            Shared::new(bucket, u64::from(state.lease_seconds) * 1000).map_err(StateError::Thread)?;
-        Ok(Self { shared: Some(Arc::new(shared)), ..self })
+        let remote =
+            RemoteState::new(bucket, u64::from(state.lease_seconds) * 1000).map_err(StateError::Thread)?;
+        Ok(Self { remote: Some(Arc::new(remote)), ..self })
     }
 
-    /// The state in an object store; `None`: it is in the folder.
-    pub fn shared(&self) -> Option<&Arc<Shared>> {
-        self.shared.as_ref()
+    /// The remote state. `None` if the state is local.
+    pub fn remote(&self) -> Option<&Arc<RemoteState>> {
+        self.remote.as_ref()
     }
 
     /// The blueprint's path.
@@ -197,9 +200,9 @@ impl Project {
         &self.blueprint
     }
 
-    /// The project folder.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    /// The project directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// The blueprint's bytes; one byte more than the limit if it is too large.
@@ -207,7 +210,7 @@ impl Project {
         read_blueprint(&self.blueprint)
     }
 
-    /// The folder of backups.
+    /// The directory for local backups.
     pub fn backup_dir(&self) -> PathBuf {
         self.work_dir().join("backups")
     }
@@ -215,14 +218,14 @@ impl Project {
     /// The path of the lock file: `castrum.lock`, or `NAME.lock` beside a blueprint that is not `cluster.yaml`.
     pub fn lock_path(&self) -> PathBuf {
         match self.blueprint.file_stem().and_then(|stem| stem.to_str()) {
-            None | Some("cluster" | "castrum") => self.folder.join("castrum.lock"),
-            Some(stem) => self.folder.join(format!("{stem}.castrum.lock")),
+            None | Some("cluster" | "castrum") => self.dir.join("castrum.lock"),
+            Some(stem) => self.dir.join(format!("{stem}.castrum.lock")),
         }
     }
 
-    /// The folder of what is not kept in version control. Blueprints that lie side by side do not share it.
+    /// The directory for files that stay out of version control. Each blueprint in a directory has its own.
     pub fn work_dir(&self) -> PathBuf {
-        let dir = self.folder.join(".castrum");
+        let dir = self.dir.join(".castrum");
         match self.blueprint.file_stem().and_then(|stem| stem.to_str()) {
             None | Some("cluster" | "castrum") => dir,
             Some(stem) => dir.join(stem),
@@ -239,19 +242,19 @@ impl Project {
         self.work_dir().join("journal.jsonl")
     }
 
-    /// Takes what was in the folder before the blueprint named a place to that place, and what counts there from it. The
-    /// lease must be held.
-    pub fn meet(&self) -> Result<(), ProjectError> {
-        let Some(shared) = &self.shared else { return Ok(()) };
-        match self.lineage(shared)? {
-            Lineage::None | Lineage::Both(_) => {}
-            Lineage::Here(lock) | Lineage::There(lock) => self.write_lock(&lock)?,
-            Lineage::Strayed => return Err(self.strayed(shared)),
+    /// Synchronizes with the state backend: uploads a lock file and keyring that predate it, and updates the
+    /// local lock file. Requires the lease.
+    pub fn sync_with_backend(&self) -> Result<(), ProjectError> {
+        let Some(remote) = &self.remote else { return Ok(()) };
+        match self.compare_lock_files(remote)? {
+            LockFileChoice::None | LockFileChoice::Both(_) => {}
+            LockFileChoice::Local(lock) | LockFileChoice::Remote(lock) => self.write_lock(&lock)?,
+            LockFileChoice::Diverged => return Err(self.diverged_error(remote)),
         }
         let path = self.keyring_path();
-        if path.exists() && shared.pinned(Pinned::Keyring)?.is_none() {
-            let sealed = fs::read(&path).map_err(|source| ProjectError::Read { path, source })?;
-            shared.pin(Pinned::Keyring, &sealed)?;
+        if path.exists() && remote.pinned(StateFile::Keyring)?.is_none() {
+            let encrypted = fs::read(&path).map_err(|source| ProjectError::Read { path, source })?;
+            remote.pin(StateFile::Keyring, &encrypted)?;
         }
         Ok(())
     }
@@ -261,40 +264,43 @@ impl Project {
         self.events_of(false)
     }
 
-    /// The events of the last run, and perhaps of others before it.
+    /// The events of the last run, possibly preceded by those of earlier runs.
     pub fn last_events(&self) -> Result<Vec<Event>, ProjectError> {
         Ok(self.events_of(true)?.0)
     }
 
     fn events_of(&self, last: bool) -> Result<(Vec<Event>, usize), ProjectError> {
-        if let Some(shared) = &self.shared {
+        if let Some(remote) = &self.remote {
             self.check_bucket()?;
-            return Ok(journal::read_lines(shared.journal(last)?));
+            return Ok(journal::read_lines(remote.journal(last)?));
         }
         let path = self.journal_path();
         read_journal(&path).map_err(|source| ProjectError::Read { path, source })
     }
 
-    /// Whether the last run of a journal is under way.
-    pub fn is_under_way(&self, events: &[Event]) -> bool {
-        let begun = |event: &&Event| matches!(event.what, What::RunStarted { .. });
-        let Some(Event { run, .. }) = events.iter().rev().find(begun) else { return false };
-        if events.iter().any(|event| event.run == *run && matches!(event.what, What::RunFinished { .. })) {
+    /// Whether the last run in `events` is still in progress.
+    pub fn is_run_in_progress(&self, events: &[Event]) -> bool {
+        let is_start = |event: &&Event| matches!(event.kind, EventKind::RunStarted { .. });
+        let Some(Event { run, .. }) = events.iter().rev().find(is_start) else { return false };
+        if events.iter().any(|event| event.run == *run && matches!(event.kind, EventKind::RunFinished { .. }))
+        {
             return false;
         }
-        // The lease of whoever was killed is there until somebody takes it over.
+        // The lease of a killed process remains until it is taken over, so check its expiry.
         let holds = |lease: &Lease| lease.holder.run == *run && lease.expires_at > SystemClock.now();
-        let elsewhere = || self.shared.as_ref()?.lease().ok()?.filter(holds);
-        Guard::is_held_by(&self.work_dir(), run) || elsewhere().is_some()
+        let elsewhere = || self.remote.as_ref()?.lease().ok()?.filter(holds);
+        CommandLock::is_held_by(&self.work_dir(), run) || elsewhere().is_some()
     }
 
-    /// Reads the lock file that counts; `None` if there is none.
+    /// Reads the authoritative lock file. Returns `None` if there is none.
     pub fn read_lock(&self) -> Result<Option<Lock>, ProjectError> {
-        let Some(shared) = &self.shared else { return self.lock_here() };
-        match self.lineage(shared)? {
-            Lineage::None => Ok(None),
-            Lineage::Here(lock) | Lineage::Both(lock) | Lineage::There(lock) => Ok(Some(lock)),
-            Lineage::Strayed => Err(self.strayed(shared)),
+        let Some(remote) = &self.remote else { return self.local_lock() };
+        match self.compare_lock_files(remote)? {
+            LockFileChoice::None => Ok(None),
+            LockFileChoice::Local(lock) | LockFileChoice::Both(lock) | LockFileChoice::Remote(lock) => {
+                Ok(Some(lock))
+            }
+            LockFileChoice::Diverged => Err(self.diverged_error(remote)),
         }
     }
 
@@ -309,23 +315,23 @@ impl Project {
         }
     }
 
-    fn lock_in_bucket(&self, shared: &Shared) -> Result<Option<Lock>, ProjectError> {
-        let Some(bytes) = shared.pinned(Pinned::Lock)? else { return Ok(None) };
-        let path = PathBuf::from(format!("{}/lock", shared.name()));
+    fn lock_in_bucket(&self, remote: &RemoteState) -> Result<Option<Lock>, ProjectError> {
+        let Some(bytes) = remote.pinned(StateFile::Lock)? else { return Ok(None) };
+        let path = PathBuf::from(format!("{}/lock", remote.name()));
         self.parse_lock(&String::from_utf8_lossy(&bytes), path).map(Some)
     }
 
-    fn lineage(&self, shared: &Shared) -> Result<Lineage, ProjectError> {
-        lineage(self.lock_here()?, self.lock_in_bucket(shared)?, |here| {
-            Ok(shared.was_pinned(Pinned::Lock, &Digest::of(here.to_text().as_bytes()))?)
+    fn compare_lock_files(&self, remote: &RemoteState) -> Result<LockFileChoice, ProjectError> {
+        choose_lock_file(self.local_lock()?, self.lock_in_bucket(remote)?, |local| {
+            Ok(remote.was_pinned(StateFile::Lock, &Digest::of(local.to_text().as_bytes()))?)
         })
     }
 
-    fn strayed(&self, shared: &Shared) -> ProjectError {
-        ProjectError::Strayed { path: self.lock_path(), place: shared.name() }
+    fn diverged_error(&self, remote: &RemoteState) -> ProjectError {
+        ProjectError::Diverged { path: self.lock_path(), backend: remote.name() }
     }
 
-    fn lock_here(&self) -> Result<Option<Lock>, ProjectError> {
+    fn local_lock(&self) -> Result<Option<Lock>, ProjectError> {
         let path = self.lock_path();
         match fs::read_to_string(&path) {
             Ok(text) => self.parse_lock(&text, path).map(Some),
@@ -334,20 +340,20 @@ impl Project {
         }
     }
 
-    /// Writes the lock file, if it says something new. Where there is a place for state, it counts there first.
+    /// Writes the lock file if it has changed. With remote state, commits it to the backend first.
     pub fn write_lock(&self, lock: &Lock) -> Result<(), ProjectError> {
         let path = self.lock_path();
         let text = lock.to_text();
-        if let Some(shared) = &self.shared {
-            shared.pin(Pinned::Lock, text.as_bytes())?;
+        if let Some(remote) = &self.remote {
+            remote.pin(StateFile::Lock, text.as_bytes())?;
         }
-        if fs::read_to_string(&path).is_ok_and(|held| held == text) {
+        if fs::read_to_string(&path).is_ok_and(|current| current == text) {
             return Ok(());
         }
         atomic::write(&path, text.as_bytes(), 0o644).map_err(|source| ProjectError::Write { path, source })
     }
 
-    /// Changes the lock file; concurrent changes of this process follow one another.
+    /// Changes the lock file. Concurrent updates within this process are serialized.
     pub fn update_lock<T>(&self, change: impl FnOnce(&mut Lock) -> T) -> Result<T, ProjectError> {
         let _writing = self.writing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let path = self.lock_path();
@@ -357,7 +363,7 @@ impl Project {
         self.write_lock(&lock).map(|()| changed)
     }
 
-    /// The lock of the cluster; if there is none, its id is drawn now.
+    /// Reads the lock file, or returns a new one with a random cluster ID.
     pub fn lock_or_new(&self, name: &ClusterName) -> Result<Lock, ProjectError> {
         if let Some(lock) = self.read_lock()? {
             return Ok(lock);
@@ -367,18 +373,18 @@ impl Project {
         Ok(Lock::new(ClusterId::from_bytes(bytes), name.clone()))
     }
 
-    /// Makes the working folder, readable by its owner only, and keeps it out of version control.
-    pub fn make_work_dir(&self) -> Result<(), ProjectError> {
+    /// Creates the work directory with mode 0700, and excludes it from version control.
+    pub fn create_work_dir(&self) -> Result<(), ProjectError> {
         use std::os::unix::fs::DirBuilderExt as _;
         let dir = self.work_dir();
-        let make = || -> io::Result<()> {
+        let create = || -> io::Result<()> {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-            let ignore = self.folder.join(".castrum/.gitignore");
+            let ignore = self.dir.join(".castrum/.gitignore");
             if !ignore.exists() {
                 atomic::write(&ignore, b"*\n", 0o644)?;
             }
             Ok(())
         };
-        make().map_err(|source| ProjectError::Write { path: dir.clone(), source })
+        create().map_err(|source| ProjectError::Write { path: dir.clone(), source })
     }
 }

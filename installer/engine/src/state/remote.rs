@@ -1,17 +1,17 @@
 //! A project's state in a bucket: lease, lock file, keyring and journal.
 //!
 //! ```text
-//! lease.json           who holds the cluster, and which lock file and keyring count
-//! lock/DIGEST          every lock file that ever counted, or was about to
-//! keyring/DIGEST       the sealed keyring
-//! journal/TOKEN-RUN/   every event of a run, in pieces
-//! backup/NAME/         a sealed backup, in pieces
-//! probe                what the place shows by that it refuses
+//! lease.json           the holder, and the digests of the current lock file and keyring
+//! lock/DIGEST          every lock file that was ever uploaded
+//! keyring/DIGEST       the encrypted keyring
+//! journal/TOKEN-RUN/   the events of a run, in chunks
+//! backup/NAME/         an encrypted backup, in parts
+//! probe                used to test conditional writes
 //! ```
 //!
-//! The network has a thread of its own, in real time: a simulated cluster lives in virtual time, and a lease must not.
-//! Commands wait for it as they wait for a disk. Nothing is written without the lease. What is pinned is written to the
-//! place, and counts there, before it is written beside the blueprint and before anybody acts on it.
+//! Network I/O runs on its own thread in real time, because a lease must not follow the virtual time of a
+//! simulation. Callers block on it as they would on a disk. Every write requires the lease. A change is
+//! committed to the bucket before it is written locally or acted on.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,69 +23,74 @@ use castrum_provider::Clock as _;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot};
 
-use super::backend::{Place, PlaceError, When};
-use super::lease::{Head, Lease, Pinned};
-use super::lease_guard::{Gone, Tenure};
-use super::lease_renewal::{self, Ask, TakeError};
-use super::remote_journal::{self, Chronicle, Entry, Pieces};
-use super::{Holder, StateError};
+use super::backend::{BackendError, StateBackend, WriteCondition};
+use super::lease::{Lease, LeaseRecord, StateFile};
+use super::lease_guard::{LeaseGuard, LeaseLost};
+use super::lease_renewal::{self, AcquireLeaseError, RenewerRequest};
+use super::remote_journal::{self, JournalChunks, JournalMessage, RemoteJournal};
+use super::{LockHolder, StateError};
 use crate::clock::SystemClock;
 
-/// How long the end of a run waits for its journal and its lease: less than people do.
-const FAREWELL: Duration = Duration::from_secs(15);
-/// Between two tries to write something that is to count.
-const AGAIN: Duration = Duration::from_millis(500);
+/// How long to wait for the journal to be flushed and the lease to be released at the end of a run.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The delay between attempts to upload a lock file or keyring.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The state of one cluster in a place.
-pub struct Shared {
-    pub(super) place: Arc<dyn Place>,
+/// The state of one cluster in a state backend.
+pub struct RemoteState {
+    pub(super) backend: Arc<dyn StateBackend>,
     length_ms: u64,
     runtime: Option<Runtime>,
-    held: Mutex<Option<Held>>,
-    /// Objects that never change, by name.
-    known: Mutex<BTreeMap<String, Bytes>>,
-    pieces: tokio::sync::Mutex<Pieces>,
-    /// Held while the keyring is read, changed and pinned.
-    pub(crate) changing: Arc<tokio::sync::Mutex<()>>,
+    active_lease: Mutex<Option<ActiveLease>>,
+    /// A cache of immutable objects, by name.
+    cache: Mutex<BTreeMap<String, Bytes>>,
+    chunks: tokio::sync::Mutex<JournalChunks>,
+    /// Locked while the keyring is read, changed and uploaded.
+    pub(crate) keyring_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// What a command that holds the lease has.
-struct Held {
-    tenure: Arc<Tenure>,
-    asks: mpsc::Sender<Ask>,
-    entries: mpsc::UnboundedSender<Entry>,
-    /// What counts, which only this command changes.
-    head: Head,
+/// The handles of a command that holds the lease.
+struct ActiveLease {
+    lease_guard: Arc<LeaseGuard>,
+    requests: mpsc::Sender<RenewerRequest>,
+    entries: mpsc::UnboundedSender<JournalMessage>,
+    /// The current lease record, which only this command can change.
+    head: LeaseRecord,
 }
 
-impl Shared {
-    /// The state in `place`, with leases of so many milliseconds. Nothing is asked yet.
-    pub fn new(place: Arc<dyn Place>, length_ms: u64) -> std::io::Result<Self> {
+impl RemoteState {
+    /// Creates a client for `backend` with leases of `length_ms` milliseconds. Sends no request.
+    pub fn new(backend: Arc<dyn StateBackend>, length_ms: u64) -> std::io::Result<Self> {
         let runtime =
             Builder::new_multi_thread().worker_threads(1).thread_name("state").enable_all().build()?;
         Ok(Self {
-            place,
+            backend,
             length_ms,
             runtime: Some(runtime),
-            held: Mutex::default(),
-            known: Mutex::default(),
-            pieces: tokio::sync::Mutex::default(),
-            changing: Arc::default(),
+            active_lease: Mutex::default(),
+            cache: Mutex::default(),
+            chunks: tokio::sync::Mutex::default(),
+            keyring_lock: Arc::default(),
         })
     }
 
-    /// What people call the place.
+    /// The backend's location, for messages.
     pub fn name(&self) -> String {
-        self.place.name()
+        self.backend.name()
     }
 
-    /// Takes the lease for `holder`; `wait` is told whose silence is waited for.
-    pub fn take(&self, holder: &Holder, wait: &(dyn Fn(&Lease) + Sync)) -> Result<(), TakeError> {
-        let (who, chance) = (who(), drawn());
+    /// Acquires the lease for `holder`. Calls `wait` with the current lease if it has to wait for that to
+    /// expire.
+    pub fn acquire_lease(
+        &self,
+        holder: &LockHolder,
+        wait: &(dyn Fn(&Lease) + Sync),
+    ) -> Result<(), AcquireLeaseError> {
+        let (who, suffix) = (user_at_host(), random_suffix());
         let lease = |token| {
             let now = SystemClock.now();
             Lease {
-                id: format!("{token}-{chance}"),
+                id: format!("{token}-{suffix}"),
                 who: who.clone(),
                 holder: holder.clone(),
                 length_ms: self.length_ms,
@@ -94,121 +99,130 @@ impl Shared {
                 expires_at: now.plus(self.length_ms),
             }
         };
-        let keeper = self.block(lease_renewal::take(Arc::clone(&self.place), lease, wait))?;
-        let (tenure, head) = (keeper.tenure(), keeper.head().clone());
-        let (asks, asked) = mpsc::channel(1);
+        let renewer = self.block(lease_renewal::acquire(Arc::clone(&self.backend), lease, wait))?;
+        let (lease_guard, head) = (renewer.guard(), renewer.head().clone());
+        let (requests, request_receiver) = mpsc::channel(1);
         let (entries, written) = mpsc::unbounded_channel();
         let name = format!("{:08}-{}", head.token, holder.run);
         if let Some(runtime) = &self.runtime {
-            runtime.spawn(keeper.keep(asked));
-            runtime.spawn(remote_journal::write(Arc::clone(&self.place), Arc::clone(&tenure), name, written));
+            runtime.spawn(renewer.run(request_receiver));
+            runtime.spawn(remote_journal::write(
+                Arc::clone(&self.backend),
+                Arc::clone(&lease_guard),
+                name,
+                written,
+            ));
         }
-        *lock(&self.held) = Some(Held { tenure, asks, entries, head });
+        *lock(&self.active_lease) = Some(ActiveLease { lease_guard, requests, entries, head });
         Ok(())
     }
 
-    /// Writes the rest of the journal and gives the lease back. Without a lease nothing is done.
+    /// Flushes the journal and releases the lease. Does nothing without a lease.
     pub fn release(&self) {
-        let Some(Held { asks, entries, .. }) = lock(&self.held).take() else { return };
+        let Some(ActiveLease { requests, entries, .. }) = lock(&self.active_lease).take() else { return };
         self.block(async {
-            let farewell = async {
+            let shutdown = async {
                 let (end, ended) = oneshot::channel();
-                let _ = entries.send(Entry::End(end));
+                let _ = entries.send(JournalMessage::End(end));
                 let _ = ended.await;
                 let (answer, released) = oneshot::channel();
-                let _ = asks.send(Ask::Release(answer)).await;
+                let _ = requests.send(RenewerRequest::Release(answer)).await;
                 let _ = released.await;
             };
-            let _ = tokio::time::timeout(FAREWELL, farewell).await;
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shutdown).await;
         });
     }
 
     /// Breaks the lease `id`; `None` if there is no such lease.
     pub fn unlock(&self, id: &str) -> Result<Option<Lease>, StateError> {
-        Ok(self.block(lease_renewal::unlock(&*self.place, id, &who()))?)
+        Ok(self.block(lease_renewal::unlock(&*self.backend, id, &user_at_host()))?)
     }
 
-    /// Who holds the lease, as the place says.
+    /// Reads the current lease from the backend.
     pub fn lease(&self) -> Result<Option<Lease>, StateError> {
-        Ok(self.block(lease_renewal::head(&*self.place))?.0.lease)
+        Ok(self.block(lease_renewal::read_record(&*self.backend))?.0.lease)
     }
 
-    /// The tenure of the lease that this process has taken.
-    pub fn tenure(&self) -> Option<Arc<Tenure>> {
-        lock(&self.held).as_ref().map(|held| Arc::clone(&held.tenure))
+    /// The guard of the lease that this process acquired.
+    pub fn lease_guard(&self) -> Option<Arc<LeaseGuard>> {
+        lock(&self.active_lease).as_ref().map(|held| Arc::clone(&held.lease_guard))
     }
 
     /// A listener that writes the journal of this run.
-    pub fn chronicle(&self) -> Option<Chronicle> {
-        lock(&self.held).as_ref().map(|held| Chronicle(held.entries.clone()))
+    pub fn journal_listener(&self) -> Option<RemoteJournal> {
+        lock(&self.active_lease).as_ref().map(|held| RemoteJournal(held.entries.clone()))
     }
 
     /// The lines of all runs' journals, or of the `last` one, oldest first.
     pub fn journal(&self, last: bool) -> Result<Vec<Vec<u8>>, StateError> {
         Ok(self.block(async {
-            let mut pieces = self.pieces.lock().await;
-            pieces.refresh(&*self.place, last).await?;
-            Ok::<_, PlaceError>(pieces.lines().map(<[u8]>::to_vec).collect())
+            let mut chunks = self.chunks.lock().await;
+            chunks.refresh(&*self.backend, last).await?;
+            Ok::<_, BackendError>(chunks.lines().map(<[u8]>::to_vec).collect())
         })?)
     }
 
-    /// What counts, and its digest; `None` if nothing was ever pinned.
-    pub fn pinned(&self, what: Pinned) -> Result<Option<Bytes>, StateError> {
-        let held = lock(&self.held).as_ref().map(|held| held.head.pin(what).cloned());
+    /// Reads the current content of `file`. Returns `None` if it was never uploaded.
+    pub fn pinned(&self, file: StateFile) -> Result<Option<Bytes>, StateError> {
+        let held = lock(&self.active_lease).as_ref().map(|held| held.head.pin(file).cloned());
         let pin = || -> Result<Option<Digest>, StateError> {
             match &held {
                 Some(pin) => Ok(pin.clone()),
-                None => Ok(self.block(lease_renewal::head(&*self.place))?.0.pin(what).cloned()),
+                None => Ok(self.block(lease_renewal::read_record(&*self.backend))?.0.pin(file).cloned()),
             }
         };
         let Some(first) = pin()? else { return Ok(None) };
-        if let Some(bytes) = self.object(what, &first)? {
+        if let Some(bytes) = self.object(file, &first)? {
             return Ok(Some(bytes));
         }
-        // It was replaced in between.
+        // The file was replaced between the two reads.
         let Some(digest) = pin()? else { return Ok(None) };
-        match (self.object(what, &digest)?, what) {
+        match (self.object(file, &digest)?, file) {
             (Some(bytes), _) => Ok(Some(bytes)),
-            // Whoever has lost what opens a keyring removes it, here as in a folder.
-            (None, Pinned::Keyring) => Ok(None),
-            (None, Pinned::Lock) => Err(self.spoilt(what.object(&digest), "it is not there").into()),
+            // A user who lost the key deletes the keyring object, as with a local keyring.
+            (None, StateFile::Keyring) => Ok(None),
+            (None, StateFile::Lock) => {
+                Err(self.corrupt_error(file.object(&digest), "the object is missing").into())
+            }
         }
     }
 
-    /// Whether this very content ever counted, or was about to.
-    pub fn was_pinned(&self, what: Pinned, digest: &Digest) -> Result<bool, StateError> {
-        let name = what.object(digest);
-        Ok(lock(&self.known).contains_key(&name) || self.block(self.place.read(&name))?.is_some())
+    /// Whether a version of `file` with this digest was ever uploaded.
+    pub fn was_pinned(&self, file: StateFile, digest: &Digest) -> Result<bool, StateError> {
+        let name = file.object(digest);
+        Ok(lock(&self.cache).contains_key(&name) || self.block(self.backend.read(&name))?.is_some())
     }
 
-    /// Lets `bytes` count from now on. When this returns, every command of everybody sees them.
-    pub fn pin(&self, what: Pinned, bytes: &[u8]) -> Result<(), StateError> {
+    /// Makes `bytes` the current content of `file`. All other commands see it once this returns.
+    pub fn pin(&self, file: StateFile, bytes: &[u8]) -> Result<(), StateError> {
         let digest = Digest::of(bytes);
-        let (tenure, asks, before) = match &*lock(&self.held) {
-            Some(held) => (Arc::clone(&held.tenure), held.asks.clone(), held.head.pin(what).cloned()),
-            None => return Err(StateError::NoLease { place: self.name() }),
+        let (lease_guard, requests, before) = match &*lock(&self.active_lease) {
+            Some(held) => {
+                (Arc::clone(&held.lease_guard), held.requests.clone(), held.head.pin(file).cloned())
+            }
+            None => return Err(StateError::NoLease { backend: self.name() }),
         };
         if before.as_ref() == Some(&digest) {
             return Ok(());
         }
-        if !tenure.holds() {
-            return Err(StateError::Gone(self.gone(&tenure)));
+        if !lease_guard.is_held() {
+            return Err(StateError::LeaseLost(self.loss_reason(&lease_guard)));
         }
         let bytes = Bytes::copy_from_slice(bytes);
-        let put = self.block(self.put(what, &digest, bytes, &tenure, &asks));
-        if put.is_err() && !tenure.holds() {
-            return Err(StateError::Gone(self.gone(&tenure)));
+        let put = self.block(self.put(file, &digest, bytes, &lease_guard, &requests));
+        if put.is_err() && !lease_guard.is_held() {
+            return Err(StateError::LeaseLost(self.loss_reason(&lease_guard)));
         }
         put?;
-        if let Some(held) = &mut *lock(&self.held) {
-            held.head = held.head.clone().pinning(what, digest);
+        if let Some(held) = &mut *lock(&self.active_lease) {
+            held.head = held.head.clone().pinning(file, digest);
         }
-        if let (Pinned::Keyring, Some(before)) = (what, before) {
-            // Old lock files are history; an old keyring is only one more thing to guard.
-            let name = what.object(&before);
-            lock(&self.known).remove(&name);
-            if let Err(error) = self.block(self.place.remove(&name)) {
-                tracing::warn!(%error, "an old keyring is left in the place of the state");
+        if let (StateFile::Keyring, Some(before)) = (file, before) {
+            // Old lock files are kept as history. An old keyring is only a liability.
+            let name = file.object(&before);
+            lock(&self.cache).remove(&name);
+            if let Err(error) = self.block(self.backend.remove(&name)) {
+                tracing::warn!(%error, "failed to delete an old keyring from the state backend");
             }
         }
         Ok(())
@@ -216,61 +230,64 @@ impl Shared {
 
     async fn put(
         &self,
-        what: Pinned,
+        file: StateFile,
         digest: &Digest,
         bytes: Bytes,
-        tenure: &Tenure,
-        asks: &mpsc::Sender<Ask>,
+        lease_guard: &LeaseGuard,
+        requests: &mpsc::Sender<RenewerRequest>,
     ) -> Result<(), StateError> {
-        let name = what.object(digest);
+        let name = file.object(digest);
         loop {
-            match self.place.write(&name, bytes.clone(), When::Absent).await {
-                // The same bytes, since they have the same digest.
-                Ok(_) | Err(PlaceError::Conflict { .. }) => break,
-                // As long as the lease is held, whoever waits loses nothing.
-                Err(PlaceError::Unreachable { .. }) if tenure.holds() => tokio::time::sleep(AGAIN).await,
+            match self.backend.write(&name, bytes.clone(), WriteCondition::Absent).await {
+                // An existing object has the same digest, and thus the same bytes.
+                Ok(_) | Err(BackendError::Conflict { .. }) => break,
+                // Retrying is safe while the lease is held.
+                Err(BackendError::Unreachable { .. }) if lease_guard.is_held() => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
                 Err(error) => return Err(error.into()),
             }
         }
-        lock(&self.known).insert(name, bytes);
+        lock(&self.cache).insert(name, bytes);
         let (answer, answered) = oneshot::channel();
-        let _ = asks.send(Ask::Pin(what, digest.clone(), answer)).await;
+        let _ = requests.send(RenewerRequest::Pin(file, digest.clone(), answer)).await;
         match answered.await {
             Ok(ended) => Ok(ended?),
-            Err(_) => Err(StateError::NoLease { place: self.name() }),
+            Err(_) => Err(StateError::NoLease { backend: self.name() }),
         }
     }
 
-    fn object(&self, what: Pinned, digest: &Digest) -> Result<Option<Bytes>, StateError> {
-        let name = what.object(digest);
-        if let Some(bytes) = lock(&self.known).get(&name) {
+    fn object(&self, file: StateFile, digest: &Digest) -> Result<Option<Bytes>, StateError> {
+        let name = file.object(digest);
+        if let Some(bytes) = lock(&self.cache).get(&name) {
             return Ok(Some(bytes.clone()));
         }
-        let Some(kept) = self.block(self.place.read(&name))? else { return Ok(None) };
-        if Digest::of(&kept.bytes) != *digest {
-            return Err(self.spoilt(name, "it was altered").into());
+        let Some(stored) = self.block(self.backend.read(&name))? else { return Ok(None) };
+        if Digest::of(&stored.bytes) != *digest {
+            return Err(self.corrupt_error(name, "its content does not match its digest").into());
         }
-        lock(&self.known).insert(name, kept.bytes.clone());
-        Ok(Some(kept.bytes))
+        lock(&self.cache).insert(name, stored.bytes.clone());
+        Ok(Some(stored.bytes))
     }
 
-    fn spoilt(&self, name: String, cause: &str) -> PlaceError {
-        PlaceError::Spoilt { place: self.name(), name, cause: cause.to_owned() }
+    fn corrupt_error(&self, name: String, cause: &str) -> BackendError {
+        BackendError::Corrupt { backend: self.name(), name, cause: cause.to_owned() }
     }
 
-    /// Why the lease is gone; the keeper finds out within seconds.
-    pub fn gone(&self, tenure: &Tenure) -> Gone {
-        let late = || Gone::Late { place: self.name(), cause: "no answer in time".to_owned() };
+    /// Returns why the lease was lost, waiting briefly for the renewer to find out.
+    pub fn loss_reason(&self, lease_guard: &LeaseGuard) -> LeaseLost {
+        let expired =
+            || LeaseLost::Expired { backend: self.name(), cause: "the request timed out".to_owned() };
         self.block(async {
-            let _ = tokio::time::timeout(FAREWELL, tenure.wait()).await;
-            tenure.gone().unwrap_or_else(late)
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, lease_guard.wait()).await;
+            lease_guard.lost().unwrap_or_else(expired)
         })
     }
 
-    /// Waits for what the thread of the network does.
+    /// Runs `work` on the backend's runtime and blocks until it finishes.
     pub(super) fn block<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
-        let handle = self.runtime.as_ref().map(Runtime::handle).expect("it is there until this is dropped");
-        // A thread that drives another runtime may not wait inside that one.
+        let handle = self.runtime.as_ref().map(Runtime::handle).expect("the runtime is taken only on drop");
+        // Use a new thread, because `block_on` panics on a thread that drives another runtime.
         std::thread::scope(|scope| match scope.spawn(|| handle.block_on(work)).join() {
             Ok(done) => done,
             Err(panic) => std::panic::resume_unwind(panic),
@@ -278,7 +295,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for RemoteState {
     fn drop(&mut self) {
         self.release();
         if let Some(runtime) = self.runtime.take() {
@@ -287,9 +304,9 @@ impl Drop for Shared {
     }
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for RemoteState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("place", &self.name()).finish_non_exhaustive()
+        f.debug_struct("RemoteState").field("backend", &self.name()).finish_non_exhaustive()
     }
 }
 
@@ -297,18 +314,18 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// This user on this machine, for people.
-fn who() -> String {
+/// Returns `user@host` for this process.
+fn user_at_host() -> String {
     let user = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
     let user = user.unwrap_or_else(|| format!("user {}", rustix::process::getuid().as_raw()));
     let host = rustix::system::uname();
     format!("{user}@{}", host.nodename().to_string_lossy())
 }
 
-/// Six digits that tell two leases of one token apart.
-fn drawn() -> String {
+/// Returns six random hex digits, which distinguish leases with the same fencing token.
+fn random_suffix() -> String {
     let mut bytes = [0; 4];
-    // Without chance, time does: it is the place that keeps two holders apart, and not this.
+    // Fall back to the time. Mutual exclusion comes from the backend, not from this suffix.
     if ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes).is_err() {
         bytes.copy_from_slice(&SystemClock.now().0.to_le_bytes()[..4]);
     }
@@ -316,42 +333,42 @@ fn drawn() -> String {
 }
 
 /// Other objects in the bucket, such as backups. Writing and removing them requires the lease.
-impl Shared {
-    /// The names of all objects below a folder, sorted.
-    pub fn objects(&self, folder: &str) -> Result<Vec<String>, StateError> {
-        Ok(self.block(self.place.list(folder))?)
+impl RemoteState {
+    /// Lists the names of all objects under a prefix, sorted.
+    pub fn objects(&self, prefix: &str) -> Result<Vec<String>, StateError> {
+        Ok(self.block(self.backend.list(prefix))?)
     }
 
     /// The bytes of an object; `None` if there is none.
     pub fn read_object(&self, name: &str) -> Result<Option<Bytes>, StateError> {
-        Ok(self.block(self.place.read(name))?.map(|kept| kept.bytes))
+        Ok(self.block(self.backend.read(name))?.map(|stored| stored.bytes))
     }
 
-    /// Writes an object that is not there yet.
+    /// Creates an object. Fails if it exists with different content.
     pub fn write_object(&self, name: &str, bytes: &Bytes) -> Result<(), StateError> {
         self.need_lease()?;
-        match self.block(self.place.write(name, bytes.clone(), When::Absent)) {
+        match self.block(self.backend.write(name, bytes.clone(), WriteCondition::Absent)) {
             Ok(_) => Ok(()),
-            // It may be ours: the answer of the first try was lost.
-            Err(error @ PlaceError::Conflict { .. }) => match self.read_object(name)? {
-                Some(held) if held == *bytes => Ok(()),
+            // An earlier attempt may have succeeded although its response was lost.
+            Err(error @ BackendError::Conflict { .. }) => match self.read_object(name)? {
+                Some(existing) if existing == *bytes => Ok(()),
                 _ => Err(error.into()),
             },
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Removes an object; one that is not there is removed already.
+    /// Deletes an object. Succeeds if it does not exist.
     pub fn remove_object(&self, name: &str) -> Result<(), StateError> {
         self.need_lease()?;
-        Ok(self.block(self.place.remove(name))?)
+        Ok(self.block(self.backend.remove(name))?)
     }
 
     fn need_lease(&self) -> Result<(), StateError> {
-        match self.tenure() {
-            Some(tenure) if tenure.holds() => Ok(()),
-            Some(tenure) => Err(StateError::Gone(self.gone(&tenure))),
-            None => Err(StateError::NoLease { place: self.name() }),
+        match self.lease_guard() {
+            Some(lease_guard) if lease_guard.is_held() => Ok(()),
+            Some(lease_guard) => Err(StateError::LeaseLost(self.loss_reason(&lease_guard))),
+            None => Err(StateError::NoLease { backend: self.name() }),
         }
     }
 }

@@ -12,59 +12,59 @@ use castrum_planner::event::Event;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::{mpsc, oneshot};
 
-use super::backend::{Place, PlaceError, When};
-use super::lease_guard::Tenure;
+use super::backend::{BackendError, StateBackend, WriteCondition};
+use super::lease_guard::LeaseGuard;
 use crate::events::Listener;
 
-/// How long an event waits for others.
-const GATHER: Duration = Duration::from_secs(3);
-/// So many pieces are read at once.
-const AT_ONCE: usize = 16;
+/// How long events are buffered before a chunk is written.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(3);
+/// The maximum number of concurrent chunk reads.
+const MAX_CONCURRENT_READS: usize = 16;
 
-/// What the task is told.
-pub enum Entry {
-    /// A line.
+/// A message to the journal writer task.
+pub enum JournalMessage {
+    /// One serialized event.
     Line(Vec<u8>),
-    /// The run is over: write what is left.
+    /// The run has ended. Flush the remaining events.
     End(oneshot::Sender<()>),
 }
 
-/// Hands events to the task.
-pub struct Chronicle(pub mpsc::UnboundedSender<Entry>);
+/// A listener that sends events to the journal writer task.
+pub struct RemoteJournal(pub mpsc::UnboundedSender<JournalMessage>);
 
-impl Listener for Chronicle {
-    fn hear(&mut self, event: &Event) {
+impl Listener for RemoteJournal {
+    fn on_event(&mut self, event: &Event) {
         let Ok(mut line) = serde_json::to_vec(event) else { return };
         line.push(b'\n');
-        // The task ends before its run only with the process.
-        let _ = self.0.send(Entry::Line(line));
+        // Sending fails only while the process is exiting.
+        let _ = self.0.send(JournalMessage::Line(line));
     }
 }
 
-/// Writes pieces named `journal/{name}/...` as long as the lease is held.
+/// Writes chunks named `journal/{name}/...` while the lease is held.
 pub async fn write(
-    place: Arc<dyn Place>,
-    tenure: Arc<Tenure>,
+    backend: Arc<dyn StateBackend>,
+    lease_guard: Arc<LeaseGuard>,
     name: String,
-    mut entries: mpsc::UnboundedReceiver<Entry>,
+    mut entries: mpsc::UnboundedReceiver<JournalMessage>,
 ) {
-    let (mut lines, mut piece, mut number, mut warned) = (Vec::new(), Vec::new(), 1_u32, false);
+    let (mut lines, mut chunk, mut number, mut warned) = (Vec::new(), Vec::new(), 1_u32, false);
     loop {
         let ended = gather(&mut entries, &mut lines).await;
-        if piece.is_empty() {
-            std::mem::swap(&mut piece, &mut lines);
+        if chunk.is_empty() {
+            std::mem::swap(&mut chunk, &mut lines);
         }
-        while !piece.is_empty() && tenure.holds() {
+        while !chunk.is_empty() && lease_guard.is_held() {
             let object = format!("journal/{name}/{number:06}.jsonl");
-            match place.write(&object, Bytes::from(piece.clone()), When::Absent).await {
-                // There already: the answer of the last time was lost. A piece stays as it was when it was first sent.
-                Ok(_) | Err(PlaceError::Conflict { .. }) => {
-                    piece = std::mem::take(&mut lines);
+            match backend.write(&object, Bytes::from(chunk.clone()), WriteCondition::Absent).await {
+                // A conflict means that an earlier attempt succeeded. A chunk never changes between attempts.
+                Ok(_) | Err(BackendError::Conflict { .. }) => {
+                    chunk = std::mem::take(&mut lines);
                     number += 1;
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut warned, true) {
-                        tracing::warn!(%error, "the journal cannot be written to the place of the state");
+                        tracing::warn!(%error, "failed to write the journal to the state backend");
                     }
                     break;
                 }
@@ -73,13 +73,13 @@ pub async fn write(
         match ended {
             Gathered::More => {}
             Gathered::End(answer) => {
-                if !piece.is_empty() {
-                    tracing::warn!("the end of this run's journal is only in the folder `.castrum/`");
+                if !chunk.is_empty() {
+                    tracing::warn!("the end of this run's journal was saved only locally, in `.castrum/`");
                 }
                 let _ = answer.send(());
                 return;
             }
-            Gathered::Left => return,
+            Gathered::Closed => return,
         }
     }
 }
@@ -87,47 +87,48 @@ pub async fn write(
 enum Gathered {
     More,
     End(oneshot::Sender<()>),
-    Left,
+    Closed,
 }
 
-async fn gather(entries: &mut mpsc::UnboundedReceiver<Entry>, lines: &mut Vec<u8>) -> Gathered {
-    let mut pause = std::pin::pin!(tokio::time::sleep(GATHER));
+async fn gather(entries: &mut mpsc::UnboundedReceiver<JournalMessage>, lines: &mut Vec<u8>) -> Gathered {
+    let mut pause = std::pin::pin!(tokio::time::sleep(FLUSH_INTERVAL));
     loop {
         tokio::select! {
             entry = entries.recv() => match entry {
-                Some(Entry::Line(line)) => lines.extend(line),
-                Some(Entry::End(answer)) => return Gathered::End(answer),
-                None => return Gathered::Left,
+                Some(JournalMessage::Line(line)) => lines.extend(line),
+                Some(JournalMessage::End(answer)) => return Gathered::End(answer),
+                None => return Gathered::Closed,
             },
             () = &mut pause => return Gathered::More,
         }
     }
 }
 
-/// Pieces that were read, by name: none of them changes.
+/// A cache of immutable journal chunks, by name.
 #[derive(Debug, Default)]
-pub struct Pieces(BTreeMap<String, Bytes>);
+pub struct JournalChunks(BTreeMap<String, Bytes>);
 
-impl Pieces {
-    /// Reads the pieces that are new since the last time: of all runs, or of the `last` one only.
-    pub async fn refresh(&mut self, place: &dyn Place, last: bool) -> Result<(), PlaceError> {
-        let mut names = place.list("journal").await?;
+impl JournalChunks {
+    /// Reads the chunks that are not cached yet, for all runs or only the `last` one.
+    pub async fn refresh(&mut self, backend: &dyn StateBackend, last: bool) -> Result<(), BackendError> {
+        let mut names = backend.list("journal").await?;
         let run = |name: &str| name.rsplit_once('/').map(|(run, _)| run.to_owned());
         if let Some(newest) = names.iter().max().filter(|_| last).and_then(|name| run(name)) {
             names.retain(|name| run(name).as_ref() == Some(&newest));
         }
         let new = names.into_iter().filter(|name| !self.0.contains_key(name));
         let read = |name: String| async move {
-            let kept = place.read(&name).await?;
-            Ok::<_, PlaceError>((name, kept.map(|kept| kept.bytes).unwrap_or_default()))
+            let stored = backend.read(&name).await?;
+            Ok::<_, BackendError>((name, stored.map(|stored| stored.bytes).unwrap_or_default()))
         };
-        let read: Vec<_> = futures_util::stream::iter(new.map(read)).buffered(AT_ONCE).try_collect().await?;
+        let read: Vec<_> =
+            futures_util::stream::iter(new.map(read)).buffered(MAX_CONCURRENT_READS).try_collect().await?;
         self.0.extend(read);
         Ok(())
     }
 
     /// All lines, oldest first.
     pub fn lines(&self) -> impl Iterator<Item = &[u8]> {
-        self.0.values().flat_map(|piece| piece.split(|byte| *byte == b'\n')).filter(|line| !line.is_empty())
+        self.0.values().flat_map(|chunk| chunk.split(|byte| *byte == b'\n')).filter(|line| !line.is_empty())
     }
 }

@@ -7,61 +7,60 @@
 
 use castrum_model::manifest::ComponentManifest;
 use castrum_model::names::ComponentName;
-use castrum_model::planted;
 use castrum_model::status::Phase;
 
-use super::Round;
-use crate::facts::{Action, HeldFacts, UnitState};
+use super::Decider;
+use crate::facts::{Action, ComponentFacts, UnitState};
 
-/// Whether the node is to become a member of what a component is for.
-pub(super) fn is_due(component: &ComponentManifest, held: &HeldFacts) -> bool {
-    let again = planted!(JoinsAgain) && held.checks.is_empty() && held.settled.is_some();
-    component.membership.is_some() && (!held.member || again || is_left_behind(component, held))
+/// Whether the node needs to join the component's cluster.
+pub(super) fn needs_join(component: &ComponentManifest, state: &ComponentFacts) -> bool {
+    component.membership.is_some() && (!state.member || has_stale_membership(component, state))
 }
 
-/// Whether it has, or may have, a part in another founding. A component tells that it is a member, and not of which.
-fn is_left_behind(component: &ComponentManifest, held: &HeldFacts) -> bool {
-    let mut parts = held.member.then_some(held.founding).into_iter().chain(held.joining);
-    component.membership.as_ref().is_some_and(|wanted| parts.any(|founding| founding != wanted.founding))
+/// Whether the node is, or may be, a member of a different epoch. The component itself reports only
+/// membership, not the epoch.
+fn has_stale_membership(component: &ComponentManifest, state: &ComponentFacts) -> bool {
+    let mut epochs = state.member.then_some(state.epoch).into_iter().chain(state.joining);
+    component.membership.as_ref().is_some_and(|desired| epochs.any(|epoch| epoch != desired.epoch))
 }
 
-impl Round<'_> {
-    /// Makes the node a member; what it is one of by an earlier founding is left first.
-    pub(super) fn join(&mut self, component: &ComponentManifest, held: &HeldFacts, current: bool) {
+impl Decider<'_> {
+    /// Joins the component's cluster. A member of an earlier epoch leaves first.
+    pub(super) fn join(&mut self, component: &ComponentManifest, state: &ComponentFacts, switched: bool) {
         let name = component.name.clone();
-        let left_behind = is_left_behind(component, held);
-        if left_behind && current && self.clears(&component.name) {
-            return self.say(
+        let is_stale = has_stale_membership(component, state);
+        if is_stale && switched && self.stop_dependents(&component.name) {
+            return self.set_phase(
                 &component.name,
                 Phase::Joining,
-                Some("what stands on it is stopped".to_owned()),
+                Some("stopping dependent components".to_owned()),
             );
         }
         let action =
-            if left_behind { Action::Leave { component: name } } else { Action::Join { component: name } };
+            if is_stale { Action::Leave { component: name } } else { Action::Join { component: name } };
         let note = self.error_of(&action);
-        if current {
-            self.want(action);
+        if switched {
+            self.schedule(action);
         }
-        self.say(&component.name, Phase::Joining, note);
+        self.set_phase(&component.name, Phase::Joining, note);
     }
 
-    /// Stops what stands on a component. True as long as something of it runs.
-    pub(super) fn clears(&mut self, below: &ComponentName) -> bool {
+    /// Stops the dependents of a component. Returns whether any is still running.
+    pub(super) fn stop_dependents(&mut self, dependency: &ComponentName) -> bool {
         let (manifest, facts) = (self.manifest, self.facts);
-        let mut runs = false;
-        for above in manifest.standing_on(below) {
-            let has_unit = manifest.components.iter().any(|c| c.name == *above && c.unit.is_some());
-            let Some(held) = facts.components.get(above).filter(|_| has_unit) else { continue };
-            match held.unit.state {
+        let mut any_running = false;
+        for dependent in manifest.dependents(dependency) {
+            let has_unit = manifest.components.iter().any(|c| c.name == *dependent && c.unit.is_some());
+            let Some(state) = facts.components.get(dependent).filter(|_| has_unit) else { continue };
+            match state.unit.state {
                 UnitState::Inactive | UnitState::Failed => {}
                 UnitState::Active | UnitState::Activating => {
-                    runs = true;
-                    self.want(Action::Stop { component: above.clone() });
+                    any_running = true;
+                    self.schedule(Action::Stop { component: dependent.clone() });
                 }
-                UnitState::Deactivating | UnitState::Unknown => runs = true,
+                UnitState::Deactivating | UnitState::Unknown => any_running = true,
             }
         }
-        runs
+        any_running
     }
 }

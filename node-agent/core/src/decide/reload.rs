@@ -1,33 +1,33 @@
-//! Reloading: a process that runs is told to read its files again, where that is all that it takes.
+//! Reloads a running process instead of restarting it, if only reloadable files have changed.
 //!
-//! Only a process that was healthy with what it reads is told so. One that was not, as after a reload which a node goes back
-//! from, is started anew: what it made of its files is not known.
+//! Only a process that was healthy with its current config is reloaded. Any other process is restarted, for
+//! example when a failed reload is rolled back, because its internal state is unknown.
 
 use castrum_model::manifest::ComponentManifest;
 
-use super::Round;
-use crate::facts::{Action, HeldFacts, UnitState};
+use super::Decider;
+use crate::facts::{Action, ComponentFacts, UnitState};
 
-/// A process that could not be told so often is restarted, unless the node goes back.
-const TRIES: u32 = 3;
+/// After this many failed reloads the process is restarted, unless the node rolls back.
+const MAX_RELOAD_ATTEMPTS: u32 = 3;
 
-impl Round<'_> {
-    /// Whether the component's process takes up what has changed by reading its files again.
-    pub(super) fn reloads(&self, component: &ComponentManifest, held: &HeldFacts) -> bool {
-        let given_up = self.facts.attempts.iter().any(|attempt| {
-            matches!(&attempt.action, Action::ReloadUnit { component: of, .. } if *of == component.name)
+impl Decider<'_> {
+    /// Whether to apply the change with a reload instead of a restart.
+    pub(super) fn should_reload(&self, component: &ComponentManifest, state: &ComponentFacts) -> bool {
+        let attempts_exhausted = self.facts.attempts.iter().any(|attempt| {
+            matches!(&attempt.action, Action::ReloadUnit { component: name, .. } if *name == component.name)
                 && attempt.error.is_some()
-                && attempt.count >= TRIES
+                && attempt.count >= MAX_RELOAD_ATTEMPTS
         });
-        takes_up(component, held) && (self.facts.on_probation || !given_up)
+        can_reload(component, state) && (self.facts.baking || !attempts_exhausted)
     }
 }
 
-/// Whether the process that runs differs from what it shall be by nothing but what a reload takes up.
-pub(super) fn takes_up(component: &ComponentManifest, held: &HeldFacts) -> bool {
-    let fixed = component.fixed_digest();
-    fixed.is_some()
-        && held.unit.state == UnitState::Active
-        && held.unit.fixed == fixed
-        && held.settled == held.unit.started_with
+/// Whether the process was healthy and differs from the manifest only in reloadable files.
+pub(super) fn can_reload(component: &ComponentManifest, state: &ComponentFacts) -> bool {
+    let restart_digest = component.restart_digest();
+    restart_digest.is_some()
+        && state.unit.state == UnitState::Active
+        && state.unit.restart_digest == restart_digest
+        && state.healthy_with == state.unit.started_with
 }

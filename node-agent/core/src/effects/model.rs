@@ -1,29 +1,35 @@
 //! A model of what each action does to all [`NodeFacts`], so that tests can run `decide` by itself until it converges.
 
-use castrum_model::availability::Asked;
+use castrum_model::availability::AvailabilityRequest;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Digest, Timestamp};
-use castrum_model::preflight::Report;
+use castrum_model::preflight::PreflightReport;
 
-use crate::facts::{Action, NodeFacts, Restored, UnitState};
+use crate::facts::{Action, CompletedRestore, NodeFacts, UnitState};
 
-/// Changes `facts` as `action` does when it is begun, whatever comes of it.
+/// Applies the changes that `action` makes when it begins, whether or not it succeeds.
 pub fn begin(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
-    if let Some((component, founding)) = action.joins(manifest)
-        && let Some(held) = facts.components.get_mut(component)
+    if let Some((component, epoch)) = action.joins(manifest)
+        && let Some(state) = facts.components.get_mut(component)
     {
-        held.joining = Some(founding);
+        state.joining = Some(epoch);
     }
 }
 
-/// Changes `facts` as `action` does when it succeeds. Check results are not its business: a started process has none, and
-/// neither has what stands on it.
+/// Applies the changes that `action` makes when it succeeds. Runs no checks; a start clears the check results
+/// of the process and its dependents.
 pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
     super::apply_to_files(manifest, facts, action);
     match action {
-        Action::Preflight { of, .. } => {
-            let (of, at) = (of.clone(), Timestamp(0));
-            facts.preflight = Some(Report { of, at, attempt: 1, lacks: Vec::new(), holds: false });
+        Action::Preflight { requirements_digest, .. } => {
+            let (requirements_digest, at) = (requirements_digest.clone(), Timestamp(0));
+            facts.preflight = Some(PreflightReport {
+                requirements_digest,
+                at,
+                attempt: 1,
+                failures: Vec::new(),
+                blocks_install: false,
+            });
         }
         Action::Activate { .. } => {
             for component in &manifest.components {
@@ -32,81 +38,88 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
         }
         Action::Reload { units } => facts.units_loaded = Some(units.clone()),
         Action::Start { component, process } | Action::Restart { component, process } => {
-            started(facts, component, process, fixed_of(manifest, component));
-            for above in manifest.standing_on(component) {
-                if let Some(held) = facts.components.get_mut(above) {
-                    held.checks.clear();
+            record_start(facts, component, process, restart_digest_of(manifest, component));
+            for dependent in manifest.dependents(component) {
+                if let Some(state) = facts.components.get_mut(dependent) {
+                    state.checks.clear();
                 }
             }
         }
         Action::ReloadUnit { component, process } => {
-            if let Some(held) = facts.components.get_mut(component) {
-                held.unit.started_with = Some(process.clone());
-                held.checks.clear();
+            if let Some(state) = facts.components.get_mut(component) {
+                state.unit.started_with = Some(process.clone());
+                state.checks.clear();
             }
         }
         Action::Stop { component } => {
-            if let Some(held) = facts.components.get_mut(component) {
-                held.unit.state = UnitState::Inactive;
+            if let Some(state) = facts.components.get_mut(component) {
+                state.unit.state = UnitState::Inactive;
             }
         }
         Action::Forget { component } => {
             facts.components.remove(component);
         }
         Action::Restore { component, .. } => {
-            restored(manifest, facts, component);
-            joined(manifest, facts, action);
+            record_restore(manifest, facts, component);
+            record_join(manifest, facts, action);
         }
-        Action::Join { .. } => joined(manifest, facts, action),
+        Action::Join { .. } => record_join(manifest, facts, action),
         Action::Leave { component } => {
-            if let Some(held) = facts.components.get_mut(component) {
-                (held.member, held.joining) = (false, None);
+            if let Some(state) = facts.components.get_mut(component) {
+                (state.member, state.joining) = (false, None);
             }
         }
-        Action::Seat { component, serial } => {
-            if let Some(held) = facts.components.get_mut(component) {
-                held.seated = Some(*serial);
+        Action::ChangeMembers { component, serial } => {
+            if let Some(state) = facts.components.get_mut(component) {
+                state.last_member_operation = Some(*serial);
             }
         }
-        Action::Ask { component, want } => {
-            if let Some(held) = facts.components.get_mut(component) {
-                held.asked = Asked::Granted(*want);
+        Action::SetAvailability { component, desired } => {
+            if let Some(state) = facts.components.get_mut(component) {
+                state.availability_request = AvailabilityRequest::Granted(*desired);
             }
         }
         _ => {}
     }
 }
 
-fn restored(manifest: &Manifest, facts: &mut NodeFacts, component: &ComponentName) {
+fn record_restore(manifest: &Manifest, facts: &mut NodeFacts, component: &ComponentName) {
     let named = manifest.components.iter().find(|other| other.name == *component);
     let restore = named.and_then(|component| component.restore.as_ref());
-    if let (Some(restore), Some(held)) = (restore, facts.components.get_mut(component)) {
-        held.restored = Some(Restored { id: restore.id.clone(), snapshot: restore.snapshot.digest.clone() });
+    if let (Some(restore), Some(state)) = (restore, facts.components.get_mut(component)) {
+        state.restored =
+            Some(CompletedRestore { id: restore.id.clone(), snapshot: restore.snapshot.digest.clone() });
     }
 }
 
-/// What has a membership in something that the node is a member of anew is founded there, or joined, once more: it may not be there.
-fn joined(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
-    let Some((component, founding)) = action.joins(manifest) else { return };
-    if let Some(held) = facts.components.get_mut(component) {
-        (held.member, held.founding, held.joining, held.asked) = (true, founding, None, Asked::Nothing);
+/// Records a join. Nested memberships must be joined again, because they may not exist in the new cluster.
+fn record_join(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
+    let Some((component, epoch)) = action.joins(manifest) else { return };
+    if let Some(state) = facts.components.get_mut(component) {
+        (state.member, state.epoch, state.joining, state.availability_request) =
+            (true, epoch, None, AvailabilityRequest::NotRequested);
     }
-    for above in manifest.founded_on(component) {
-        if let Some(held) = facts.components.get_mut(above) {
-            held.member = false;
+    for dependent in manifest.dependents_with_membership(component) {
+        if let Some(state) = facts.components.get_mut(dependent) {
+            state.member = false;
         }
     }
 }
 
-fn fixed_of(manifest: &Manifest, component: &ComponentName) -> Option<Digest> {
-    manifest.components.iter().find(|other| other.name == *component)?.fixed_digest()
+fn restart_digest_of(manifest: &Manifest, component: &ComponentName) -> Option<Digest> {
+    manifest.components.iter().find(|other| other.name == *component)?.restart_digest()
 }
 
-fn started(facts: &mut NodeFacts, component: &ComponentName, process: &Digest, fixed: Option<Digest>) {
-    let held = facts.components.entry(component.clone()).or_default();
-    held.unit.state = UnitState::Active;
-    held.unit.restarts = 0;
-    held.unit.started_with = Some(process.clone());
-    held.unit.fixed = fixed;
-    held.checks.clear();
+fn record_start(
+    facts: &mut NodeFacts,
+    component: &ComponentName,
+    process: &Digest,
+    restart_digest: Option<Digest>,
+) {
+    let state = facts.components.entry(component.clone()).or_default();
+    state.unit.state = UnitState::Active;
+    state.unit.restarts = 0;
+    state.unit.started_with = Some(process.clone());
+    state.unit.restart_digest = restart_digest;
+    state.checks.clear();
 }

@@ -2,12 +2,12 @@
 //!
 //! The agent can die, and another manifest can arrive, between the two.
 
-use castrum_model::availability::Asked;
+use castrum_model::availability::AvailabilityRequest;
 use castrum_model::names::{ComponentName, Timestamp};
-use castrum_model::preflight::{Measures, Report, judge};
+use castrum_model::preflight::{Measurements, PreflightReport, evaluate_requirements};
 
 use super::{Backend, NodeMachine, Now, Round};
-use crate::facts::{Action, Attempt, Restored, UnitSnapshot};
+use crate::facts::{Action, Attempt, CompletedRestore, UnitSnapshot};
 use crate::state::StartIntent;
 
 impl<B: Backend> NodeMachine<B> {
@@ -39,7 +39,7 @@ impl<B: Backend> NodeMachine<B> {
     /// must perform it and call [`Self::finish_action`].
     pub fn begin_action(&mut self, round: &Round, action: &Action) -> Result<bool, B::SaveError> {
         // A rollback needs the files of the previous manifest.
-        let deletes_too_early = self.bake.is_some() && matches!(action, Action::Collect { .. });
+        let deletes_too_early = self.bake.is_some() && matches!(action, Action::CollectGarbage { .. });
         if deletes_too_early || self.running.iter().any(|running| running.conflicts_with(action)) {
             return Ok(false);
         }
@@ -55,12 +55,12 @@ impl<B: Backend> NodeMachine<B> {
     pub fn finish_action(
         &mut self,
         action: &Action,
-        result: Result<Option<Measures>, String>,
+        result: Result<Option<Measurements>, String>,
         now: Now,
     ) -> Option<String> {
         let action = self.running.take(action)?;
-        let result = result.and_then(|measures| match action {
-            Action::Preflight { .. } => self.record_preflight(measures.as_ref(), now.wall),
+        let result = result.and_then(|measurements| match action {
+            Action::Preflight { .. } => self.record_preflight(measurements.as_ref(), now.wall),
             _ => self.record_success(&action).map_err(|error| B::describe(&error)),
         });
         let error = result.err();
@@ -90,9 +90,9 @@ impl<B: Backend> NodeMachine<B> {
                 let intent = StartIntent { process: process.clone(), before };
                 self.update_component(component, |state| state.intent = Some(intent))
             }
-            Action::Ask { component, .. } => {
-                self.update_component(component, |state| state.asked = Asked::Unsure)
-            }
+            Action::SetAvailability { component, .. } => self.update_component(component, |state| {
+                state.availability_request = AvailabilityRequest::Unconfirmed;
+            }),
             _ => Ok(()),
         }
     }
@@ -111,12 +111,12 @@ impl<B: Backend> NodeMachine<B> {
                 self.update_component(component, |state| (state.member, state.joining) = (false, None))
             }
             Action::Restore { component, id } => self.record_restore(component, id),
-            Action::Seat { component, serial } => {
-                self.update_component(component, |state| state.seated = Some(*serial))
+            Action::ChangeMembers { component, serial } => {
+                self.update_component(component, |state| state.last_member_operation = Some(*serial))
             }
-            Action::Ask { component, want } => {
-                self.update_component(component, |state| state.asked = Asked::Granted(*want))
-            }
+            Action::SetAvailability { component, desired } => self.update_component(component, |state| {
+                state.availability_request = AvailabilityRequest::Granted(*desired);
+            }),
             Action::Forget { component } => self.update(|state| drop(state.components.remove(component))),
             _ => Ok(()),
         }
@@ -130,7 +130,7 @@ impl<B: Backend> NodeMachine<B> {
             // The manifest has changed meanwhile. `joining` stays set, so the node will leave the cluster that it restored.
             return Ok(());
         };
-        let restored = Restored { id: id.to_owned(), snapshot: restore.snapshot.digest.clone() };
+        let restored = CompletedRestore { id: id.to_owned(), snapshot: restore.snapshot.digest.clone() };
         if named.is_some_and(|component| component.membership.is_some()) {
             return self.record_join(component, Some(restored));
         }
@@ -141,11 +141,12 @@ impl<B: Backend> NodeMachine<B> {
     fn record_join(
         &mut self,
         component: &ComponentName,
-        restored: Option<Restored>,
+        restored: Option<CompletedRestore>,
     ) -> Result<(), B::SaveError> {
         let manifest = self.manifest().cloned();
         self.update(|state| {
-            for nested in manifest.iter().flat_map(|manifest| manifest.founded_on(component)) {
+            for nested in manifest.iter().flat_map(|manifest| manifest.dependents_with_membership(component))
+            {
                 if let Some(nested) = state.components.get_mut(nested) {
                     nested.member = false;
                 }
@@ -158,20 +159,27 @@ impl<B: Backend> NodeMachine<B> {
     }
 
     /// Saves the preflight report. Fails if the report blocks the installation, so that the preflight is retried with backoff.
-    fn record_preflight(&mut self, measures: Option<&Measures>, now: Timestamp) -> Result<(), String> {
+    fn record_preflight(
+        &mut self,
+        measurements: Option<&Measurements>,
+        now: Timestamp,
+    ) -> Result<(), String> {
         let Some(manifest) = self.manifest().cloned() else { return Ok(()) };
         let Some(preflight) = &manifest.preflight else { return Ok(()) };
-        let previous = self.state.preflight.as_ref().filter(|report| report.of == preflight.of);
-        let report = Report {
-            of: preflight.of.clone(),
+        let previous =
+            self.state.preflight.as_ref().filter(|report| report.requirements_digest == preflight.digest);
+        let report = PreflightReport {
+            requirements_digest: preflight.digest.clone(),
             at: now,
             attempt: previous.map_or(0, |report| report.attempt) + 1,
-            lacks: measures.map(|measures| judge(&preflight.demands, measures)).unwrap_or_default(),
+            failures: measurements
+                .map(|measurements| evaluate_requirements(&preflight.requirements, measurements))
+                .unwrap_or_default(),
             // `write_status` computes this field.
-            holds: false,
+            blocks_install: false,
         };
-        let blocks = measures.is_some_and(|measures| measures.bare)
-            && report.errors_beside(&manifest.excused).next().is_some();
+        let blocks = measurements.is_some_and(|measurements| measurements.is_fresh)
+            && report.errors_excluding(&manifest.failed_peers).next().is_some();
         let failure = report.summary().filter(|_| blocks);
         self.update(|state| state.preflight = Some(report)).map_err(|error| B::describe(&error))?;
         failure.map_or(Ok(()), Err)

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_model::status::{FellBack, RollbackReason, WayBack};
+use castrum_model::status::{RollbackReason, RollbackTarget, RolledBack};
 
 use super::{Backend, NodeMachine};
-use crate::bake::{Bake, changed, is_tried};
-use crate::batch_rollback::{keeps_former, recalled, way_back};
-use crate::generation::{Envelope as _, Offer, judge_offer};
+use crate::bake::{Bake, changed_components, should_bake};
+use crate::batch_rollback::{apply_batch_rollback, needs_pre_batch_manifest, rollback_target};
+use crate::generation::{Envelope as _, Offer, compare_offer};
 
 /// The pause before a manifest that could not be saved is tried again, in milliseconds.
 const RETRY_SAVE_MS: u64 = 2_000;
@@ -18,27 +18,27 @@ const RETRY_SAVE_MS: u64 = 2_000;
 #[derive(Debug, thiserror::Error)]
 pub enum Rejection<B: Backend> {
     /// It is not signed for this cluster, or cannot be parsed.
-    #[error("the manifest is not taken")]
+    #[error("failed to verify the manifest")]
     Unverified(#[source] B::VerifyError),
     /// It is for another node.
     #[error("the manifest is for `{0}`")]
     OtherNode(NodeName),
     /// It is for an earlier or later machine with this node's name.
-    #[error("the manifest is for another machine of that name: {0}")]
+    #[error("the manifest is for another machine with this node name (incarnation {0})")]
     OtherMachine(String),
     /// The node has a newer manifest.
-    #[error("the manifest has generation {offered}, and this node holds {held}")]
+    #[error("the manifest has generation {offered}, but this node already has generation {current}")]
     Older {
         /// The generation of the rejected manifest.
         offered: u64,
         /// The generation of the node's manifest.
-        held: u64,
+        current: u64,
     },
     /// Its content differs from that of the node's manifest.
-    #[error("the manifest has other content than the generation {0} that this node holds")]
+    #[error("the manifest differs from the one that this node already has for generation {0}")]
     OtherContent(u64),
     /// It could not be saved.
-    #[error("write the manifest down")]
+    #[error("failed to save the manifest")]
     Save(#[source] B::SaveError),
 }
 
@@ -48,7 +48,7 @@ type Stored<B> = (<B as Backend>::Envelope, Arc<Manifest>);
 impl<B: Backend> NodeMachine<B> {
     /// The manifest that the node converges to: the accepted one, or the last good one after a rollback.
     pub fn manifest(&self) -> Option<&Arc<Manifest>> {
-        let before = self.before.as_ref().filter(|_| self.state.fell_back.is_some());
+        let before = self.last_good.as_ref().filter(|_| self.state.rolled_back.is_some());
         before.or(self.accepted.as_ref())
     }
 
@@ -69,12 +69,12 @@ impl<B: Backend> NodeMachine<B> {
         }
         let offered = envelope.version();
         // A stored manifest that this agent cannot parse still counts. One that is no longer trusted does not.
-        let held = self.state.manifest.as_ref().filter(|held| self.backend.is_trusted(held));
-        let is_new = match held.map(|held| judge_offer(&held.version(), &offered)) {
+        let current = self.state.manifest.as_ref().filter(|current| self.backend.is_trusted(current));
+        let is_new = match current.map(|current| compare_offer(&current.version(), &offered)) {
             None | Some(Offer::Newer) => true,
-            Some(Offer::Held) => self.accepted.is_none(),
+            Some(Offer::Same) => self.accepted.is_none(),
             Some(Offer::Older) => {
-                return Err(Rejection::Older { offered: offered.generation, held: self.generation() });
+                return Err(Rejection::Older { offered: offered.generation, current: self.generation() });
             }
             Some(Offer::OtherContent) => return Err(Rejection::OtherContent(self.generation())),
         };
@@ -103,49 +103,54 @@ impl<B: Backend> NodeMachine<B> {
     /// Replaces the accepted manifest with the same one under a signature that the backend trusts. Nothing else changes.
     pub fn replace_signature(&mut self, envelope: B::Envelope) -> Result<(), Rejection<B>> {
         let manifest = self.verify(&envelope)?;
-        if let Some(held) = &self.state.manifest {
-            let (held, offered) = (held.version(), envelope.version());
-            if offered.generation < held.generation {
-                return Err(Rejection::Older { offered: offered.generation, held: held.generation });
+        if let Some(current) = &self.state.manifest {
+            let (current, offered) = (current.version(), envelope.version());
+            if offered.generation < current.generation {
+                return Err(Rejection::Older { offered: offered.generation, current: current.generation });
             }
-            if offered != held {
-                return Err(Rejection::OtherContent(held.generation));
+            if offered != current {
+                return Err(Rejection::OtherContent(current.generation));
             }
         }
         self.update(|state| state.manifest = Some(envelope)).map_err(Rejection::Save)?;
-        self.accepted = Some(recalled(manifest, self.former.as_deref()));
+        self.accepted = Some(apply_batch_rollback(manifest, self.pre_batch.as_deref()));
         Ok(())
     }
 
     /// The batch rollback that is possible from the accepted manifest.
-    pub(crate) fn way_back(&self) -> Option<WayBack> {
-        way_back(self.former.as_ref()?, self.accepted.as_ref()?)
+    pub(crate) fn rollback_target(&self) -> Option<RollbackTarget> {
+        rollback_target(self.pre_batch.as_ref()?, self.accepted.as_ref()?)
     }
 
     /// The last good manifest and the accepted one, while the accepted one bakes.
     pub(crate) fn baking(&self) -> Option<(Arc<Manifest>, Arc<Manifest>)> {
-        let (before, next) = (self.before.as_ref()?, self.accepted.as_ref()?);
-        self.state.fell_back.is_none().then(|| (Arc::clone(before), Arc::clone(next)))
+        let (before, next) = (self.last_good.as_ref()?, self.accepted.as_ref()?);
+        self.state.rolled_back.is_none().then(|| (Arc::clone(before), Arc::clone(next)))
     }
 
     pub(super) fn restart_bake(&mut self, now: Timestamp) {
-        self.bake = self.baking().map(|_| Bake::begun(now));
+        self.bake = self.baking().map(|_| Bake::new(now));
     }
 
     /// Keeps the accepted manifest, and drops the last good one.
     pub(crate) fn end_bake(&mut self) -> Result<(), B::SaveError> {
-        self.update(|state| state.before = None)?;
-        (self.before, self.bake) = (None, None);
+        self.update(|state| state.last_good = None)?;
+        (self.last_good, self.bake) = (None, None);
         Ok(())
     }
 
     /// Returns to the last good manifest, until a newer one is accepted.
-    pub(crate) fn roll_back(&mut self, why: RollbackReason, at: Timestamp) -> Result<(), B::SaveError> {
+    pub(crate) fn roll_back(&mut self, reason: RollbackReason, at: Timestamp) -> Result<(), B::SaveError> {
         let Some((before, next)) = self.baking() else { return Ok(()) };
-        let log = why.component().map(|name| self.crashes.log(name)).unwrap_or_default();
-        let fell_back =
-            FellBack { generation: next.generation, components: changed(&before, &next), why, log, at };
-        self.update(|state| state.fell_back = Some(fell_back))?;
+        let log = reason.component().map(|name| self.crashes.log(name)).unwrap_or_default();
+        let rolled_back = RolledBack {
+            generation: next.generation,
+            components: changed_components(&before, &next),
+            reason,
+            log,
+            at,
+        };
+        self.update(|state| state.rolled_back = Some(rolled_back))?;
         self.bake = None;
         self.attempts.clear();
         Ok(())
@@ -161,40 +166,46 @@ impl<B: Backend> NodeMachine<B> {
 
     /// Saves a manifest together with the earlier ones that a rollback or a batch rollback would return to.
     fn store(&mut self, envelope: B::Envelope, manifest: Arc<Manifest>) -> Result<(), B::SaveError> {
-        let manifest = recalled(manifest, self.former.as_deref());
-        let before = self.last_good(&manifest);
-        let (kept, way) = (self.state.former.clone().zip(self.former.clone()), self.way_back());
-        let kept = kept.filter(|(_, former)| keeps_former(former, way.as_ref(), &manifest));
-        let former =
-            kept.or_else(|| before.clone().filter(|(_, before)| way_back(before, &manifest).is_some()));
-        let ((stored_before, before), (stored_former, former)) = (before.unzip(), former.unzip());
+        let manifest = apply_batch_rollback(manifest, self.pre_batch.as_deref());
+        let before = self.last_good_for(&manifest);
+        let (retained, target) =
+            (self.state.pre_batch.clone().zip(self.pre_batch.clone()), self.rollback_target());
+        let retained =
+            retained.filter(|(_, pre_batch)| needs_pre_batch_manifest(pre_batch, target.as_ref(), &manifest));
+        let pre_batch = retained
+            .or_else(|| before.clone().filter(|(_, before)| rollback_target(before, &manifest).is_some()));
+        let ((stored_before, before), (stored_pre_batch, pre_batch)) = (before.unzip(), pre_batch.unzip());
         self.update(|state| {
-            (state.manifest, state.fell_back) = (Some(envelope), None);
-            (state.before, state.former) = (stored_before, stored_former);
+            (state.manifest, state.rolled_back) = (Some(envelope), None);
+            (state.last_good, state.pre_batch) = (stored_before, stored_pre_batch);
         })?;
-        (self.accepted, self.before, self.former) = (Some(manifest), before, former);
+        (self.accepted, self.last_good, self.pre_batch) = (Some(manifest), before, pre_batch);
         Ok(())
     }
 
     /// The manifest to roll back to if `next` fails; `None` if `next` is not baked.
-    fn last_good(&self, next: &Manifest) -> Option<Stored<B>> {
-        let before = self.state.before.as_ref().zip(self.before.as_ref());
+    fn last_good_for(&self, next: &Manifest) -> Option<Stored<B>> {
+        let before = self.state.last_good.as_ref().zip(self.last_good.as_ref());
         // A healthy manifest counts even if it is still baking, because reverting it is a change too.
-        let accepted =
-            self.accepted.as_ref().filter(|held| self.state.fell_back.is_none() && self.was_healthy(held));
-        let accepted = accepted.and_then(|held| {
-            let stored = if held.recall.is_empty() { &self.state.manifest } else { &self.state.former };
-            Some((stored.as_ref()?, held))
+        let accepted = self
+            .accepted
+            .as_ref()
+            .filter(|current| self.state.rolled_back.is_none() && self.was_healthy(current));
+        let accepted = accepted.and_then(|current| {
+            let stored =
+                if current.batch_rollback.is_empty() { &self.state.manifest } else { &self.state.pre_batch };
+            Some((stored.as_ref()?, current))
         });
-        let (stored, known) = before.into_iter().chain(accepted).find(|(_, known)| is_tried(known, next))?;
-        Some((stored.clone(), Arc::clone(known)))
+        let (stored, candidate) =
+            before.into_iter().chain(accepted).find(|(_, candidate)| should_bake(candidate, next))?;
+        Some((stored.clone(), Arc::clone(candidate)))
     }
 
     /// Whether every component of `manifest` has been healthy with its configuration in that manifest.
     fn was_healthy(&self, manifest: &Manifest) -> bool {
         manifest.components.iter().all(|component| {
             let state = self.state.components.get(&component.name);
-            state.is_some_and(|state| state.settled.as_ref() == Some(&component.process_digest()))
+            state.is_some_and(|state| state.healthy_with.as_ref() == Some(&component.process_digest()))
         })
     }
 }

@@ -1,18 +1,19 @@
 //! Writes the result of a round into the node's status.
 
 use castrum_model::names::{ComponentName, Digest, Timestamp};
-use castrum_model::preflight::Report;
+use castrum_model::preflight::PreflightReport;
 use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, UNIT_CHECK, Verdict};
 
 use super::{Backend, NodeMachine, Round};
-use crate::decide::{Progress, holds};
+use crate::decide::{ComponentProgress, preflight_blocks_install};
 use crate::facts::{UnitSnapshot, UnitState};
 
 impl<B: Backend> NodeMachine<B> {
     /// Returns a deadline while a restarted agent must keep the previous status. Otherwise healthy components would appear
     /// unhealthy until their checks have run again. `pending` says whether a check or a task count has no result yet.
     pub fn warming_up(&mut self, round: &Round, pending: bool, now: Timestamp) -> Option<Timestamp> {
-        let unknown = round.facts.components.values().any(|held| held.unit.state == UnitState::Unknown);
+        let unknown =
+            round.facts.components.values().any(|installed| installed.unit.state == UnitState::Unknown);
         self.warm_up_until = self.warm_up_until.filter(|until| now < *until && (unknown || pending));
         self.warm_up_until
     }
@@ -28,11 +29,13 @@ impl<B: Backend> NodeMachine<B> {
         status.components = components.collect();
         status.generation = self.generation();
         status.content = Some(manifest.content.clone());
-        status.fell_back.clone_from(&self.state.fell_back);
-        status.way_back = self.way_back();
+        status.rolled_back.clone_from(&self.state.rolled_back);
+        status.rollback_target = self.rollback_target();
         status.blobs.clone_from(&facts.blobs);
-        status.preflight =
-            facts.preflight.clone().map(|report| Report { holds: holds(manifest, facts), ..report });
+        status.preflight = facts.preflight.clone().map(|report| PreflightReport {
+            blocks_install: preflight_blocks_install(manifest, facts),
+            ..report
+        });
         status.availability.clone_from(&decision.availability);
     }
 
@@ -40,15 +43,15 @@ impl<B: Backend> NodeMachine<B> {
         &self,
         round: &Round,
         name: &ComponentName,
-        progress: &Progress,
+        progress: &ComponentProgress,
         since: Timestamp,
         now: Timestamp,
     ) -> ComponentStatus {
         let component = round.manifest.components.iter().find(|c| c.name == *name);
         let (state, unit) = (self.state.components.get(name), round.units.get(name));
         let checked = component.is_some_and(|component| self.runs_checks(round, component));
-        let held = round.facts.components.get(name).filter(|_| checked);
-        let mut checks = held.map(|held| held.checks.clone()).unwrap_or_default();
+        let installed = round.facts.components.get(name).filter(|_| checked);
+        let mut checks = installed.map(|installed| installed.checks.clone()).unwrap_or_default();
         if let (Some(unit), Some(_)) = (unit, state)
             && component.map_or(unit.invocation.is_some(), |component| component.unit.is_some())
         {
@@ -66,8 +69,8 @@ impl<B: Backend> NodeMachine<B> {
             crash_loop: self.crashes.is_looping(name),
             log: self.crashes.log(name),
             restored: state.and_then(|state| state.restored.as_ref()).map(|restored| restored.id.clone()),
-            seated: state.and_then(|state| state.seated),
-            founding: state.filter(|state| state.member).map_or(0, |state| state.founding),
+            last_member_operation: state.and_then(|state| state.last_member_operation),
+            epoch: state.filter(|state| state.member).map_or(0, |state| state.epoch),
         }
     }
 }
@@ -79,5 +82,5 @@ fn unit_check(unit: &UnitSnapshot, now: Timestamp) -> CheckResult {
         UnitState::Inactive | UnitState::Failed => Verdict::Critical,
         UnitState::Activating | UnitState::Deactivating | UnitState::Unknown => Verdict::Unknown,
     };
-    CheckResult { verdict, since: unit.since, at: now, seen: unit.words.clone(), leads: false }
+    CheckResult { verdict, since: unit.since, at: now, output: unit.description.clone(), is_leader: false }
 }

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Whether what the links of a component lead to is there.
-fn is_laid_down(component: &ComponentManifest, facts: &NodeFacts) -> bool {
+/// Whether the component's bundle and config tree are installed.
+fn is_installed(component: &ComponentManifest, facts: &NodeFacts) -> bool {
     let store = component.bundle.as_ref().map(|blob| store_name(&component.name, blob));
     store.is_none_or(|name| facts.stores.contains(&name))
         && config_name(component).is_none_or(|name| facts.configs.contains(&name))
@@ -21,15 +21,15 @@ enum Event {
     Succeed(usize),
     /// The `n`-th due action fails.
     Fail(usize),
-    /// The agent dies; all it had in memory is gone.
+    /// The agent dies and loses its in-memory state.
     AgentDies,
     /// The machine reboots.
     Reboot,
-    /// A process ends: badly, or not.
+    /// The `n`-th process exits; the flag is `true` for a failure.
     Crash(usize, bool),
     /// The checks of all running processes pass.
     ChecksPass,
-    /// The check of one component does not hold any more.
+    /// The check results of one component are cleared.
     CheckBreaks(usize),
     /// Another manifest is accepted.
     Manifest(Box<Manifest>),
@@ -49,35 +49,37 @@ fn a_manifest() -> impl Strategy<Value = Manifest> {
             let bit = |n: &usize| requires & (1 << n) != 0;
             let requires: Vec<&str> = (0..earlier.len()).filter(bit).map(|n| earlier[n]).collect();
             let wave = u32::try_from(index).expect("five") + 1;
-            let mut made = component(NAMES[index], wave, &requires, version);
+            let mut generated = component(NAMES[index], wave, &requires, version);
             match kind {
-                0 => made.unit = None,
-                1 => made.bundle = None,
+                0 => generated.unit = None,
+                1 => generated.bundle = None,
                 2 | 3 => {
                     if kind == 3 {
-                        made.unit = None;
+                        generated.unit = None;
                     }
-                    made.membership = Some(membership(0));
+                    generated.membership = Some(membership(0));
                 }
                 _ => {}
             }
-            // Every other one reads them.
-            made.credentials =
-                credentials.as_ref().filter(|_| index % 2 == 0).map(|c| c.read_by_components());
-            components.push(made);
+            // Every second component reads the credentials.
+            generated.credentials =
+                credentials.as_ref().filter(|_| index % 2 == 0).map(|c| c.component_digest());
+            components.push(generated);
         }
         let role = if is_master { Role::Master } else { Role::Agent };
         Manifest { credentials, ..manifest(role, 1, components) }
     })
 }
 
-/// None, as long as a node goes on with what it joined with, or one of two.
+/// No credentials for 0, as on a node that keeps those it joined with; otherwise a distinct set for each
+/// number.
 fn credentials(keys: u8) -> Option<Arc<Credentials>> {
     let certificate = Some(format!("certificate {keys}"));
-    let (authorities, former, verify_keys) = (vec!["CA".to_owned()], Vec::new(), vec!["key".to_owned()]);
+    let (authorities, former_cas, verify_keys) = (vec!["CA".to_owned()], Vec::new(), vec!["key".to_owned()]);
     let digest = Digest::of(b"");
-    let all = Credentials { certificate, authorities, former, verify_keys, logins: Vec::new(), digest };
-    (keys > 0).then(|| Arc::new(all.sealed()))
+    let all =
+        Credentials { certificate, authorities, former_cas, verify_keys, login_keys: Vec::new(), digest };
+    (keys > 0).then(|| Arc::new(all.with_digest()))
 }
 
 fn an_event() -> impl Strategy<Value = Event> {
@@ -86,21 +88,21 @@ fn an_event() -> impl Strategy<Value = Event> {
         2 => any::<usize>().prop_map(Event::Fail),
         1 => Just(Event::AgentDies),
         1 => Just(Event::Reboot),
-        1 => (any::<usize>(), any::<bool>()).prop_map(|(n, badly)| Event::Crash(n, badly)),
+        1 => (any::<usize>(), any::<bool>()).prop_map(|(n, failed)| Event::Crash(n, failed)),
         3 => Just(Event::ChecksPass),
         1 => (0..NAMES.len()).prop_map(Event::CheckBreaks),
         1 => a_manifest().prop_map(|manifest| Event::Manifest(Box::new(manifest))),
     ]
 }
 
-struct Life {
+struct Scenario {
     manifest: Manifest,
     facts: NodeFacts,
     now: Timestamp,
 }
 
-impl Life {
-    fn happens(&mut self, event: Event) {
+impl Scenario {
+    fn handle(&mut self, event: Event) {
         self.now = self.now.plus(150);
         let due = decide(&self.manifest, &self.facts, self.now).actions;
         match event {
@@ -109,25 +111,25 @@ impl Life {
             Event::Succeed(_) | Event::Fail(_) => {}
             Event::AgentDies => {
                 self.facts.attempts.clear();
-                self.facts.components.values_mut().for_each(|held| held.checks.clear());
+                self.facts.components.values_mut().for_each(|state| state.checks.clear());
             }
             Event::Reboot => {
                 self.facts.attempts.clear();
-                for held in self.facts.components.values_mut() {
-                    held.checks.clear();
-                    held.unit.state = UnitState::Inactive;
+                for state in self.facts.components.values_mut() {
+                    state.checks.clear();
+                    state.unit.state = UnitState::Inactive;
                 }
             }
-            Event::Crash(n, badly) => {
+            Event::Crash(n, failed) => {
                 let count = self.facts.components.len().max(1);
-                if let Some(held) = self.facts.components.values_mut().nth(n % count) {
-                    held.unit.state = if badly { UnitState::Failed } else { UnitState::Inactive };
+                if let Some(state) = self.facts.components.values_mut().nth(n % count) {
+                    state.unit.state = if failed { UnitState::Failed } else { UnitState::Inactive };
                 }
             }
             Event::ChecksPass => let_checks_pass(&self.manifest, &mut self.facts),
             Event::CheckBreaks(n) => {
-                if let Some(held) = self.facts.components.get_mut(&name(NAMES[n])) {
-                    held.checks.clear();
+                if let Some(state) = self.facts.components.get_mut(&name(NAMES[n])) {
+                    state.checks.clear();
                 }
             }
             Event::Manifest(mut next) => {
@@ -139,10 +141,10 @@ impl Life {
     }
 
     fn succeed(&mut self, action: &Action) {
-        self.judge(action);
+        self.assert_safe(action);
         apply(&self.manifest, &mut self.facts, action);
         self.facts.attempts.retain(|attempt| attempt.action != *action);
-        self.is_whole();
+        self.assert_release_complete();
     }
 
     fn fail(&mut self, action: &Action) {
@@ -152,26 +154,26 @@ impl Life {
         self.facts.attempts.push(Attempt { action: action.clone(), count: count + 1, last: self.now, error });
     }
 
-    /// What must never be asked for.
-    fn judge(&self, action: &Action) {
+    /// Asserts that `action` is safe in the current state.
+    fn assert_safe(&self, action: &Action) {
         let component =
             action.component().and_then(|n| self.manifest.components.iter().find(|c| c.name == *n));
-        let held = action.component().and_then(|n| self.facts.components.get(n));
+        let state = action.component().and_then(|n| self.facts.components.get(n));
         if let (true, Some(credentials)) = (action.starts(), &self.manifest.credentials) {
-            let laid_down = self.facts.credentials.as_ref() == Some(&credentials.digest);
-            assert!(laid_down, "a process was started before the credentials that it reads were there");
+            let installed = self.facts.credentials.as_ref() == Some(&credentials.digest);
+            assert!(installed, "a process was started before its credentials were installed");
         }
-        match (action, component, held) {
-            (Action::Restart { process, .. }, Some(component), Some(held)) => {
+        match (action, component, state) {
+            (Action::Restart { process, .. }, Some(component), Some(state)) => {
                 assert_eq!(*process, component.process_digest());
                 assert_ne!(
-                    held.unit.started_with.as_ref(),
+                    state.unit.started_with.as_ref(),
                     Some(process),
                     "an unchanged process was restarted"
                 );
             }
-            (Action::Start { .. }, Some(component), Some(held)) => {
-                assert!(!matches!(held.unit.state, UnitState::Active | UnitState::Activating));
+            (Action::Start { .. }, Some(component), Some(state)) => {
+                assert!(!matches!(state.unit.state, UnitState::Active | UnitState::Activating));
                 let phases = decide(&self.manifest, &self.facts, self.now).phases;
                 for required in &component.requires {
                     assert_eq!(
@@ -182,8 +184,8 @@ impl Life {
                     );
                 }
             }
-            (Action::Join { .. }, Some(component), Some(held))
-                if component.unit.is_none() && held.settled.is_none() =>
+            (Action::Join { .. }, Some(component), Some(state))
+                if component.unit.is_none() && state.healthy_with.is_none() =>
             {
                 let phases = decide(&self.manifest, &self.facts, self.now).phases;
                 for required in &component.requires {
@@ -191,21 +193,24 @@ impl Life {
                 }
             }
             (Action::Stop { .. }, Some(component), _) => {
-                assert!(component.unit.is_none(), "stopped what belongs here");
+                assert!(component.unit.is_none(), "stopped a unit that the manifest still contains");
             }
             (Action::Start { .. } | Action::Restart { .. }, ..) => {
-                panic!("started what does not belong here")
+                panic!("started a component that is not in the manifest or not installed")
             }
             _ => {}
         }
     }
 
-    /// Whatever the active set refers to is there.
-    fn is_whole(&self) {
+    /// Asserts that every directory that the active release links to exists.
+    fn assert_release_complete(&self) {
         let Some(active) = &self.facts.active else { return };
-        let set = &self.facts.sets[active];
-        assert!(set.stores.is_subset(&self.facts.stores), "a store of the active set is missing");
-        assert!(set.configs.is_subset(&self.facts.configs), "a config tree of the active set is missing");
+        let release = &self.facts.releases[active];
+        assert!(release.stores.is_subset(&self.facts.stores), "a bundle of the active release is missing");
+        assert!(
+            release.configs.is_subset(&self.facts.configs),
+            "a config tree of the active release is missing"
+        );
     }
 }
 
@@ -213,32 +218,32 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_life_ends_converged(
+    fn node_converges_after_any_sequence_of_events(
         first in a_manifest(),
         events in proptest::collection::vec(an_event(), 0..120),
     ) {
-        let mut life = Life { manifest: first, facts: NodeFacts::default(), now: NOW };
+        let mut scenario = Scenario { manifest: first, facts: NodeFacts::default(), now: NOW };
         for event in events {
-            life.happens(event);
+            scenario.handle(event);
         }
-        let Life { manifest, mut facts, .. } = life;
+        let Scenario { manifest, mut facts, .. } = scenario;
         let _ = converge(&manifest, &mut facts);
         let decision = decide(&manifest, &facts, NOW);
         prop_assert!(decision.actions.is_empty() && decision.wake_at.is_none(), "{:?}", decision);
         prop_assert!(decision.phases.values().all(|p| p.phase == Phase::Healthy), "{:?}", decision);
         prop_assert_eq!(decision.phases.len(), manifest.components.len());
         for component in &manifest.components {
-            prop_assert!(is_laid_down(component, &facts));
+            prop_assert!(is_installed(component, &facts));
             let unit = &facts.components[&component.name].unit;
             prop_assert_eq!(unit.state == UnitState::Active, component.unit.is_some());
             if component.unit.is_some() {
                 prop_assert_eq!(unit.started_with.as_ref(), Some(&component.process_digest()));
             }
         }
-        let laid_down = |c: &Arc<Credentials>| facts.credentials.as_ref() == Some(&c.digest);
-        prop_assert!(manifest.credentials.as_ref().is_none_or(laid_down));
-        let carried: BTreeSet<_> = facts.components.keys().collect();
-        prop_assert_eq!(carried, manifest.components.iter().map(|c| &c.name).collect());
-        prop_assert!(facts.sets.len() <= 2, "sets pile up: {:?}", facts.sets.keys());
+        let is_current = |c: &Arc<Credentials>| facts.credentials.as_ref() == Some(&c.digest);
+        prop_assert!(manifest.credentials.as_ref().is_none_or(is_current));
+        let installed: BTreeSet<_> = facts.components.keys().collect();
+        prop_assert_eq!(installed, manifest.components.iter().map(|c| &c.name).collect());
+        prop_assert!(facts.releases.len() <= 2, "old releases are not deleted: {:?}", facts.releases.keys());
     }
 }

@@ -1,25 +1,25 @@
-//! Drains: which restarts wait until nothing runs on the node any more.
+//! Tests of which restarts wait for the node to drain.
 
-use castrum_model::availability::{Asked, Availability};
+use castrum_model::availability::{Availability, AvailabilityRequest};
 use castrum_model::keys::Credentials;
-use castrum_model::manifest::ProbationTerms;
+use castrum_model::manifest::BakePolicy;
 use serde_json::json;
 
 use super::*;
 
-/// An agent with `engine`, which reads the node's credentials, and `pool`, whose workload runs in that.
+/// A manifest with `engine`, which reads the node's credentials, and `pool`, whose tasks run in `engine`.
 fn agent(generation: u64, certificate: &str) -> Manifest {
     let keys = Credentials {
         certificate: Some(certificate.to_owned()),
         authorities: vec!["CA".to_owned()],
-        former: Vec::new(),
+        former_cas: Vec::new(),
         verify_keys: vec!["key".to_owned()],
-        logins: Vec::new(),
+        login_keys: Vec::new(),
         digest: Digest::of(b""),
     };
-    let keys = keys.sealed();
+    let keys = keys.with_digest();
     let engine =
-        ComponentManifest { credentials: Some(keys.read_by_components()), ..component("engine", 1, &[], 1) };
+        ComponentManifest { credentials: Some(keys.component_digest()), ..component("engine", 1, &[], 1) };
     let call = json!({ "url": "http://localhost/" });
     let availability = json!({
         "members": { "call": call, "id": "/id", "version": "/version", "spec": "/spec" },
@@ -37,33 +37,44 @@ fn agent(generation: u64, certificate: &str) -> Manifest {
         availability: Some(serde_json::from_value(availability).expect("calls")),
         ..component("pool", 2, &["engine"], 1)
     };
-    let probation = Some(ProbationTerms { settle: 100, steady: 10, drain: 60, ..ProbationTerms::default() });
-    let made = manifest(Role::Agent, generation, vec![engine.sealed(), pool.sealed()]);
-    Manifest { probation, credentials: Some(Arc::new(keys)), ..made }.sealed()
+    let bake =
+        Some(BakePolicy { ready_timeout: 100, min_healthy: 10, drain_timeout: 60, ..BakePolicy::default() });
+    let base = manifest(Role::Agent, generation, vec![engine.with_digest(), pool.with_digest()]);
+    Manifest { bake, credentials: Some(Arc::new(keys)), ..base }.with_digest()
 }
 
 #[test]
-fn a_restart_for_other_credentials_waits_for_workload_as_any_other() {
+fn restart_for_new_credentials_waits_for_the_drain() {
     let (before, next, mut facts) = (agent(1, "one"), agent(2, "two"), NodeFacts::default());
     let _ = converge(&before, &mut facts);
-    facts.on_probation = true;
-    let due = |facts: &NodeFacts| words(&[decide(&next, facts, NOW).actions]).remove(0);
-    assert_eq!(due(&facts), "equip, ask pool", "a master hears the node with its next certificate");
+    facts.baking = true;
+    let due = |facts: &NodeFacts| describe(&[decide(&next, facts, NOW).actions]).remove(0);
+    assert_eq!(
+        due(&facts),
+        "install-credentials, set-availability pool",
+        "the drain request uses the new certificate"
+    );
     for action in decide(&next, &facts, NOW).actions {
         apply(&next, &mut facts, &action);
     }
     for left in [None, Some(2)] {
-        facts.components.get_mut(&name("pool")).expect("held").workload = left;
+        facts.components.get_mut(&name("pool")).expect("installed").workload = left;
         assert!(!due(&facts).contains("restart"), "{left:?}");
         assert_eq!(phase(&decide(&next, &facts, NOW), "engine"), Phase::Waiting);
     }
-    let pool = facts.components.get_mut(&name("pool")).expect("held");
-    assert!(pool.asked.is(Availability::Drained) && pool.asked != Asked::Nothing);
+    let pool = facts.components.get_mut(&name("pool")).expect("installed");
+    assert!(
+        pool.availability_request.confirms(Availability::Drained)
+            && pool.availability_request != AvailabilityRequest::NotRequested
+    );
     pool.workload = Some(0);
     assert!(due(&facts).contains("restart engine"));
-    assert!(words(&converge(&next, &mut facts)).contains(&"ask pool".to_owned()), "it takes workload again");
-    // What is no longer tried has no end in time, and waits for nothing.
+    assert!(
+        describe(&converge(&next, &mut facts)).contains(&"set-availability pool".to_owned()),
+        "the node is reactivated"
+    );
+    // A change that is not baking has no timeout, so it does not wait for a drain.
     let mut facts = NodeFacts::default();
     let _ = converge(&before, &mut facts);
-    assert_eq!(words(&converge(&next, &mut facts))[..2], ["equip", "restart engine"]);
+    assert_eq!(describe(&converge(&next, &mut facts))[..2], ["install-credentials", "restart engine"]);
 }

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 
-use castrum_model::manifest::{Batch, ProbationTerms};
+use castrum_model::manifest::{BakePolicy, Batch};
 use castrum_model::names::NodeName;
 use castrum_model::status::RollbackReason;
 
@@ -69,15 +69,16 @@ fn with(generation: u64, version: u32) -> Arc<Manifest> {
 
 fn with_more(generation: u64, version: u32, more: impl FnOnce(&mut Manifest)) -> Arc<Manifest> {
     let config = [("version".to_owned(), version.to_string())].into();
-    let etcd = ComponentManifest { config, ..component("etcd", 1, &[], 1) }.sealed();
-    let probation = Some(ProbationTerms { settle: 9, steady: 1, drain: 0, ..ProbationTerms::default() });
-    let mut manifest = Manifest { probation, ..manifest(Role::Agent, generation, vec![etcd]) };
+    let etcd = ComponentManifest { config, ..component("etcd", 1, &[], 1) }.with_digest();
+    let bake =
+        Some(BakePolicy { ready_timeout: 9, min_healthy: 1, drain_timeout: 0, ..BakePolicy::default() });
+    let mut manifest = Manifest { bake, ..manifest(Role::Agent, generation, vec![etcd]) };
     more(&mut manifest);
-    Arc::new(manifest.sealed())
+    Arc::new(manifest.with_digest())
 }
 
 fn in_batch(manifest: &mut Manifest) {
-    manifest.probation.as_mut().unwrap().batch = Some(Batch { name: "it".to_owned(), beside: [].into() });
+    manifest.bake.as_mut().unwrap().batch = Some(Batch { name: "it".to_owned(), overlapping: [].into() });
 }
 
 /// The version that the node converges to.
@@ -86,10 +87,10 @@ fn version(machine: &Machine) -> String {
 }
 
 /// Marks the component as healthy with its current configuration.
-fn settle(machine: &mut Machine) {
-    let settled = Some(machine.manifest().unwrap().components[0].process_digest());
+fn mark_healthy(machine: &mut Machine) {
+    let healthy_with = Some(machine.manifest().unwrap().components[0].process_digest());
     let mut disk = machine.backend().clone();
-    disk.saved.components.insert(name("etcd"), ComponentState { settled, ..ComponentState::default() });
+    disk.saved.components.insert(name("etcd"), ComponentState { healthy_with, ..ComponentState::default() });
     *machine = NodeMachine::new(disk.clone(), disk.saved);
 }
 
@@ -204,7 +205,7 @@ fn the_last_good_manifest_is_kept_until_the_next_one_has_baked() {
     assert!(machine.accept(with(1, 1), NOW).unwrap());
     assert!(machine.accept(with(2, 2), NOW).unwrap());
     assert!(machine.baking().is_none(), "the first was never healthy");
-    settle(&mut machine);
+    mark_healthy(&mut machine);
     assert!(machine.accept(with(3, 2), NOW).unwrap() && machine.baking().is_none(), "nothing differs");
     assert!(machine.accept(with(4, 4), NOW).unwrap() && machine.baking().is_some());
     // A second change during the bake time does not replace the last good manifest.
@@ -217,8 +218,8 @@ fn the_last_good_manifest_is_kept_until_the_next_one_has_baked() {
             (version(&machine), machine.generation(), machine.baking().is_some()),
             ("2".to_owned(), 5, false)
         );
-        let rollback = machine.state().fell_back.as_ref().unwrap();
-        assert_eq!((rollback.generation, &rollback.why, rollback.components.len()), (5, &timeout(), 1));
+        let rollback = machine.state().rolled_back.as_ref().unwrap();
+        assert_eq!((rollback.generation, &rollback.reason, rollback.components.len()), (5, &timeout(), 1));
         assert!(!machine.accept(with(5, 5), NOW).unwrap(), "the same manifest is not new");
         machine = restarted(&machine);
     }
@@ -227,10 +228,10 @@ fn the_last_good_manifest_is_kept_until_the_next_one_has_baked() {
     assert_eq!((version(&machine), machine.baking().is_some()), ("5".to_owned(), true));
     machine.end_bake().unwrap();
     assert!(restarted(&machine).baking().is_none() && version(&restarted(&machine)) == "5");
-    settle(&mut machine);
+    mark_healthy(&mut machine);
     assert!(machine.accept(with(7, 8), NOW).unwrap() && machine.baking().is_some());
     assert!(machine.accept(with(8, 5), NOW).unwrap() && machine.baking().is_none());
-    assert!(machine.state().before.is_none() && machine.state().fell_back.is_none());
+    assert!(machine.state().last_good.is_none() && machine.state().rolled_back.is_none());
 }
 
 #[test]
@@ -238,7 +239,7 @@ fn reverting_a_healthy_change_during_its_bake_time_is_baked_too() {
     let mut machine = new_machine();
     for (generation, version) in [(1, 1), (2, 2), (3, 1)] {
         assert!(machine.accept(with(generation, version), NOW).unwrap());
-        settle(&mut machine);
+        mark_healthy(&mut machine);
     }
     let (before, _) = machine.baking().expect("otherwise the node would not be drained for it");
     assert_eq!(before.generation, 2);
@@ -251,7 +252,7 @@ fn a_batch_rollback_returns_to_the_manifest_before_the_batch_until_another_chang
         assert!(machine.accept(manifest, NOW).unwrap());
         let (runs, bakes) = (version(machine), machine.baking().is_some());
         assert_eq!(version(&restarted(machine)), runs);
-        settle(machine);
+        mark_healthy(machine);
         machine.end_bake().unwrap();
         (runs, bakes)
     };
@@ -259,39 +260,40 @@ fn a_batch_rollback_returns_to_the_manifest_before_the_batch_until_another_chang
     run(&mut machine, with(0, 1));
     run(&mut machine, with_more(1, 2, in_batch));
     run(&mut machine, with_more(2, 2, in_batch));
-    let before = restarted(&machine).way_back().expect("it is still reported after the bake time").before;
-    let recall = |generation| with_more(generation, 2, |manifest| manifest.recall = before.clone());
-    assert_eq!(run(&mut machine, recall(3)), ("1".to_owned(), true));
+    let before =
+        restarted(&machine).rollback_target().expect("it is still reported after the bake time").before;
+    let revert = |generation| with_more(generation, 2, |manifest| manifest.batch_rollback = before.clone());
+    assert_eq!(run(&mut machine, revert(3)), ("1".to_owned(), true));
     machine = restarted(&machine);
-    assert_eq!((machine.generation(), machine.way_back()), (3, None));
-    machine.replace_signature(recall(3)).unwrap();
+    assert_eq!((machine.generation(), machine.rollback_target()), (3, None));
+    machine.replace_signature(revert(3)).unwrap();
     assert_eq!(version(&machine), "1");
     // If the next change fails, the node returns to the result of the batch rollback.
     assert!(machine.accept(with(4, 4), NOW).unwrap());
     machine.roll_back(timeout(), Timestamp(7)).unwrap();
     assert_eq!(version(&restarted(&machine)), "1");
-    assert_eq!(run(&mut machine, recall(5)).0, "2", "the manifest before the batch was dropped");
+    assert_eq!(run(&mut machine, revert(5)).0, "2", "the manifest before the batch was dropped");
 }
 
 #[test]
 fn a_batch_that_adds_a_component_or_changes_keys_cannot_be_rolled_back() {
-    let has_way_back = |more: fn(&mut Manifest)| {
+    let can_roll_back = |more: fn(&mut Manifest)| {
         let mut machine = new_machine();
         machine.accept(with(1, 1), NOW).unwrap();
-        settle(&mut machine);
+        mark_healthy(&mut machine);
         let next = with_more(2, 2, |manifest| {
             in_batch(manifest);
             more(manifest);
         });
         machine.accept(next, NOW).unwrap();
-        machine.way_back().is_some()
+        machine.rollback_target().is_some()
     };
-    assert!(has_way_back(|_| {}));
-    assert!(!has_way_back(|manifest| {
+    assert!(can_roll_back(|_| {}));
+    assert!(!can_roll_back(|manifest| {
         let other = ComponentManifest { name: name("other"), ..(*manifest.components[0]).clone() };
-        manifest.components.push(Arc::new(other.sealed()));
+        manifest.components.push(Arc::new(other.with_digest()));
     }));
-    assert!(!has_way_back(|manifest| {
+    assert!(!can_roll_back(|manifest| {
         let keys =
             serde_json::json!({"authorities": ["CA"], "verify_keys": ["key"], "digest": Digest::of(b"")});
         manifest.credentials = Some(serde_json::from_value(keys).unwrap());

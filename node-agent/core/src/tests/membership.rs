@@ -2,12 +2,16 @@
 
 use super::*;
 
-/// A process, what every node is a member of on it, and a process that stands on that.
-fn founded(generation: u64, founding: u64, restore: Option<&str>) -> Manifest {
-    let membership = membership(founding);
+/// A manifest with a process `base`, a membership `pool` that depends on it, and a process `top` that depends
+/// on `pool`.
+fn pool_manifest(generation: u64, epoch: u64, restore: Option<&str>) -> Manifest {
+    let membership = membership(epoch);
     let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 8 };
-    let restore =
-        restore.map(|id| RestoreManifest { id: id.to_owned(), snapshot, script: "lay it down".to_owned() });
+    let restore = restore.map(|id| RestoreManifest {
+        id: id.to_owned(),
+        snapshot,
+        script: "restore-snapshot".to_owned(),
+    });
     let pool = ComponentManifest {
         bundle: None,
         unit: None,
@@ -20,65 +24,65 @@ fn founded(generation: u64, founding: u64, restore: Option<&str>) -> Manifest {
 }
 
 #[test]
-fn who_is_a_member_by_an_earlier_founding_leaves_that_first_and_what_stands_on_it_is_started_anew() {
+fn new_epoch_stops_dependents_then_leaves_and_rejoins() {
     let mut facts = NodeFacts::default();
-    let _ = converge(&founded(1, 0, None), &mut facts);
-    let rounds = words(&converge(&founded(2, 1, None), &mut facts));
+    let _ = converge(&pool_manifest(1, 0, None), &mut facts);
+    let rounds = describe(&converge(&pool_manifest(2, 1, None), &mut facts));
     assert_eq!(rounds[..4], ["stop top", "leave pool", "join pool", "start top"]);
-    assert_eq!(words(&converge(&founded(2, 1, None), &mut facts)), NONE);
+    assert_eq!(describe(&converge(&pool_manifest(2, 1, None), &mut facts)), NONE);
     let mut fresh = NodeFacts::default();
-    let rounds = words(&converge(&founded(2, 1, None), &mut fresh));
+    let rounds = describe(&converge(&pool_manifest(2, 1, None), &mut fresh));
     assert!(rounds.contains(&"join pool".to_owned()), "{rounds:?}");
-    assert!(!rounds.iter().any(|round| round.contains("leave")), "who is new leaves nothing");
+    assert!(!rounds.iter().any(|round| round.contains("leave")), "a new node has no cluster to leave");
 }
 
 #[test]
-fn whoever_lays_down_what_has_a_membership_is_a_member_of_it() {
+fn restoring_a_cluster_makes_the_node_a_member() {
     let mut facts = NodeFacts::default();
-    let _ = converge(&founded(1, 0, None), &mut facts);
-    let begun = founded(2, 1, Some("one"));
-    let rounds = words(&converge(&begun, &mut facts));
+    let _ = converge(&pool_manifest(1, 0, None), &mut facts);
+    let with_restore = pool_manifest(2, 1, Some("one"));
+    let rounds = describe(&converge(&with_restore, &mut facts));
     assert_eq!(rounds[..4], ["fetch pool", "stop top", "restore pool", "start top"], "{rounds:?}");
-    assert_eq!(words(&converge(&begun, &mut facts)), NONE, "once");
-    assert_eq!(words(&converge(&founded(3, 1, None), &mut facts)), NONE, "and it stays one");
+    assert_eq!(describe(&converge(&with_restore, &mut facts)), NONE, "the restore runs only once");
+    assert_eq!(describe(&converge(&pool_manifest(3, 1, None), &mut facts)), NONE, "the node stays a member");
     let mut fresh = NodeFacts::default();
-    let rounds = words(&converge(&begun, &mut fresh));
+    let rounds = describe(&converge(&with_restore, &mut fresh));
     let at = |word: &str| rounds.iter().position(|round| round == word);
     assert!(at("start base") < at("restore pool") && at("restore pool") < at("start top"), "{rounds:?}");
-    assert_eq!(at("join pool"), None, "it founds nothing beside it");
+    assert_eq!(at("join pool"), None, "the node does not bootstrap a second cluster");
 }
 
 #[test]
-fn whoever_is_a_member_anew_founds_anew_what_stands_on_that() {
-    let with = |generation, founding, restore| {
+fn rejoining_a_cluster_also_rejoins_nested_memberships() {
+    let with = |generation, epoch, restore| {
         let net = ComponentManifest {
             bundle: None,
             unit: None,
             membership: Some(membership(0)),
             ..component("net", 3, &["pool"], 1)
         };
-        let known = founded(generation, founding, restore);
-        let components = known.components.iter().map(|component| (**component).clone());
+        let base = pool_manifest(generation, epoch, restore);
+        let components = base.components.iter().map(|component| (**component).clone());
         manifest(Role::Master, generation, components.chain([net]).collect())
     };
     for (restore, becomes) in [(Some("one"), "restore pool"), (None, "join pool")] {
         let mut facts = NodeFacts::default();
         let _ = converge(&with(1, 0, None), &mut facts);
-        let rounds = words(&converge(&with(2, 1, restore), &mut facts));
+        let rounds = describe(&converge(&with(2, 1, restore), &mut facts));
         let at = |word: &str| rounds.iter().position(|round| round.contains(word));
         assert!(at("join net").is_some() && at(becomes) < at("join net"), "{rounds:?}");
-        assert_eq!(words(&converge(&with(2, 1, restore), &mut facts)), NONE);
+        assert_eq!(describe(&converge(&with(2, 1, restore), &mut facts)), NONE);
     }
 }
 
 #[test]
-fn nothing_is_left_while_what_stands_on_it_does_not_end() {
+fn leave_and_restore_wait_until_dependents_have_stopped() {
     for (state, restore) in [(UnitState::Deactivating, None), (UnitState::Unknown, Some("one"))] {
         let mut facts = NodeFacts::default();
-        let _ = converge(&founded(1, 0, None), &mut facts);
-        let next = founded(2, 1, restore);
+        let _ = converge(&pool_manifest(1, 0, None), &mut facts);
+        let next = pool_manifest(2, 1, restore);
         for _ in 0..5 {
-            facts.components.get_mut(&name("top")).expect("held").unit.state = state;
+            facts.components.get_mut(&name("top")).expect("installed").unit.state = state;
             let decided = decide(&next, &facts, NOW).actions;
             let early = |action: &Action| matches!(action, Action::Leave { .. } | Action::Restore { .. });
             assert!(!decided.iter().any(early), "{state:?}: {decided:?}");
@@ -86,24 +90,27 @@ fn nothing_is_left_while_what_stands_on_it_does_not_end() {
                 apply(&next, &mut facts, action);
             }
         }
-        facts.components.get_mut(&name("top")).expect("held").unit.state = UnitState::Inactive;
-        let rounds = words(&converge(&next, &mut facts));
+        facts.components.get_mut(&name("top")).expect("installed").unit.state = UnitState::Inactive;
+        let rounds = describe(&converge(&next, &mut facts));
         assert!(["leave pool", "restore pool"].contains(&rounds[0].as_str()), "{rounds:?}");
     }
 }
 
 #[test]
-fn what_was_begun_for_one_founding_is_left_before_the_next_is_joined() {
+fn partial_join_is_undone_before_joining_a_newer_epoch() {
     let join = Action::Join { component: name("pool") };
-    let lay_down = Action::Restore { component: name("pool"), id: "one".to_owned() };
-    for (action, restore) in [(join, None), (lay_down, Some("one"))] {
-        let (first, mut facts) = (founded(2, 1, restore), NodeFacts::default());
-        let _ = converge(&founded(1, 0, None), &mut facts);
+    let restore_action = Action::Restore { component: name("pool"), id: "one".to_owned() };
+    for (action, restore) in [(join, None), (restore_action, Some("one"))] {
+        let (first, mut facts) = (pool_manifest(2, 1, restore), NodeFacts::default());
+        let _ = converge(&pool_manifest(1, 0, None), &mut facts);
         apply(&first, &mut facts, &Action::Leave { component: name("pool") });
         begin(&first, &mut facts, &action);
-        let again = words(&converge(&first, &mut facts.clone()));
-        assert!(!again.contains(&"leave pool".to_owned()), "the same is tried again as it is: {again:?}");
-        let rounds = words(&converge(&founded(3, 2, None), &mut facts));
+        let again = describe(&converge(&first, &mut facts.clone()));
+        assert!(
+            !again.contains(&"leave pool".to_owned()),
+            "a retry in the same epoch must not leave first: {again:?}"
+        );
+        let rounds = describe(&converge(&pool_manifest(3, 2, None), &mut facts));
         assert_eq!(rounds[..4], ["stop top", "leave pool", "join pool", "start top"], "{action:?}");
     }
 }

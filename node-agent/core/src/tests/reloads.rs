@@ -1,50 +1,52 @@
-//! Reloads: which change restarts nothing, and what becomes of one that is not taken up.
+//! Tests of which changes reload instead of restart, and of failed reloads.
 
-use castrum_model::manifest::ProbationTerms;
+use castrum_model::manifest::BakePolicy;
 
 use super::*;
 
-/// A component whose process reads `a.conf` of `version` again when it is told to, and `b.conf` when it is started.
+/// A component that can reload `a.conf`, which contains `version`, and reads `b.conf` only at startup.
 fn reloading(version: u32) -> ComponentManifest {
-    let mut made = component("base", 1, &[], 1);
-    made.config =
+    let mut base = component("base", 1, &[], 1);
+    base.config =
         BTreeMap::from([("a.conf".to_owned(), version.to_string()), ("b.conf".to_owned(), String::new())]);
-    made.reload = BTreeSet::from(["a.conf".to_owned()]);
-    made
+    base.reload = BTreeSet::from(["a.conf".to_owned()]);
+    base
 }
 
 fn only(generation: u64, component: ComponentManifest) -> Manifest {
-    let terms = Some(ProbationTerms { settle: 100, steady: 10, drain: 0, ..ProbationTerms::default() });
-    Manifest { probation: terms, ..manifest(Role::Agent, generation, vec![component.sealed()]) }.sealed()
+    let policy =
+        Some(BakePolicy { ready_timeout: 100, min_healthy: 10, drain_timeout: 0, ..BakePolicy::default() });
+    Manifest { bake: policy, ..manifest(Role::Agent, generation, vec![component.with_digest()]) }
+        .with_digest()
 }
 
-/// A node that is well with version 1.
-fn well() -> NodeFacts {
+/// A node that is healthy with version 1.
+fn healthy_node() -> NodeFacts {
     let mut facts = NodeFacts::default();
     let _ = converge(&only(1, reloading(1)), &mut facts);
     facts
 }
 
-fn tried(facts: &mut NodeFacts, next: &Manifest, count: u32) {
+fn fail_reloads(facts: &mut NodeFacts, next: &Manifest, count: u32) {
     let (component, process) = (name("base"), next.components[0].process_digest());
     let action = Action::ReloadUnit { component, process };
-    let error = Some("it could not be told".to_owned());
+    let error = Some("reload failed".to_owned());
     facts.attempts = vec![Attempt { action, count, last: Timestamp(0), error }];
 }
 
 fn due(next: &Manifest, facts: &NodeFacts) -> Vec<String> {
-    words(&[decide(next, facts, NOW).actions])
+    describe(&[decide(next, facts, NOW).actions])
 }
 
 #[test]
-fn a_change_of_files_that_are_read_again_reloads_and_any_other_restarts() {
-    let taken_up = |change: &dyn Fn(&mut ComponentManifest)| {
-        let (mut facts, mut next) = (well(), reloading(2));
+fn reloadable_files_cause_a_reload_and_other_changes_a_restart() {
+    let applied_by = |change: &dyn Fn(&mut ComponentManifest)| {
+        let (mut facts, mut next) = (healthy_node(), reloading(2));
         change(&mut next);
-        let rounds = words(&converge(&only(2, next), &mut facts));
+        let rounds = describe(&converge(&only(2, next), &mut facts));
         rounds.into_iter().find(|round| round.ends_with("base") && round.starts_with("re"))
     };
-    assert_eq!(taken_up(&|_| {}).as_deref(), Some("reload-unit base"));
+    assert_eq!(applied_by(&|_| {}).as_deref(), Some("reload-unit base"));
     let changes: [&dyn Fn(&mut ComponentManifest); 5] = [
         &|next| next.bundle = Some(Blob { digest: Digest::of(b"another"), size: 1 }),
         &|next| next.account = None,
@@ -53,15 +55,15 @@ fn a_change_of_files_that_are_read_again_reloads_and_any_other_restarts() {
         &|next| next.reload.clear(),
     ];
     for change in changes {
-        assert_eq!(taken_up(change).as_deref(), Some("restart base"));
+        assert_eq!(applied_by(change).as_deref(), Some("restart base"));
     }
     let read = Some(Digest::of(b"credentials"));
-    assert_eq!(taken_up(&|next| next.credentials = read.clone()).as_deref(), Some("restart base"));
+    assert_eq!(applied_by(&|next| next.credentials = read.clone()).as_deref(), Some("restart base"));
 }
 
 #[test]
-fn what_was_found_before_a_reload_says_nothing_of_what_is_read_now() {
-    let (mut facts, next) = (well(), only(2, reloading(2)));
+fn reload_resets_check_results() {
+    let (mut facts, next) = (healthy_node(), only(2, reloading(2)));
     for _ in 0..3 {
         decide(&next, &facts, NOW).actions.iter().for_each(|action| apply(&next, &mut facts, action));
     }
@@ -70,52 +72,52 @@ fn what_was_found_before_a_reload_says_nothing_of_what_is_read_now() {
 }
 
 #[test]
-fn a_reload_that_fails_is_a_failed_start_and_the_node_goes_back() {
-    let (before, next, mut facts) = (only(1, reloading(1)), only(2, reloading(2)), well());
-    facts.on_probation = true;
+fn repeatedly_failing_reload_rolls_the_change_back() {
+    let (before, next, mut facts) = (only(1, reloading(1)), only(2, reloading(2)), healthy_node());
+    facts.baking = true;
     for _ in 0..2 {
         decide(&next, &facts, NOW).actions.iter().for_each(|action| apply(&next, &mut facts, action));
     }
     for (count, fails) in [(2, false), (3, true)] {
-        tried(&mut facts, &next, count);
+        fail_reloads(&mut facts, &next, count);
         assert_eq!(due(&next, &facts), ["reload-unit base"], "{count}");
         let decision = decide(&next, &facts, NOW);
-        let judged = Bake::begun(NOW).judge(&before, &next, &facts, &decision, NOW);
+        let outcome = Bake::new(NOW).evaluate(&before, &next, &facts, &decision, NOW);
         let failed =
-            matches!(&judged, BakeOutcome::Failed(why) if why.to_string().contains("it could not be told"));
-        assert_eq!(failed, fails, "{judged:?}");
+            matches!(&outcome, BakeOutcome::Failed(reason) if reason.to_string().contains("reload failed"));
+        assert_eq!(failed, fails, "{outcome:?}");
     }
-    // The process goes on with what it had read, so that nothing is left to do when the files are back.
+    // The process still has the old config, so reactivating the old release is enough.
     facts.attempts.clear();
-    facts.on_probation = false;
-    assert_eq!(words(&converge(&before, &mut facts)), ["activate"]);
+    facts.baking = false;
+    assert_eq!(describe(&converge(&before, &mut facts)), ["activate"]);
 }
 
 #[test]
-fn where_there_is_no_way_back_a_process_that_cannot_be_told_is_restarted() {
-    let (next, mut facts) = (only(2, reloading(2)), well());
+fn failing_reload_falls_back_to_a_restart_if_no_rollback_is_possible() {
+    let (next, mut facts) = (only(2, reloading(2)), healthy_node());
     for _ in 0..2 {
         decide(&next, &facts, NOW).actions.iter().for_each(|action| apply(&next, &mut facts, action));
     }
-    tried(&mut facts, &next, 2);
+    fail_reloads(&mut facts, &next, 2);
     assert_eq!(due(&next, &facts), ["reload-unit base"]);
-    tried(&mut facts, &next, 3);
+    fail_reloads(&mut facts, &next, 3);
     assert_eq!(due(&next, &facts), ["restart base"]);
 }
 
 #[test]
-fn a_process_that_was_not_well_with_what_it_read_again_is_restarted_on_the_way_back() {
-    let (before, next, mut facts) = (only(1, reloading(1)), only(2, reloading(2)), well());
+fn rollback_restarts_a_process_that_was_unhealthy_after_a_reload() {
+    let (before, next, mut facts) = (only(1, reloading(1)), only(2, reloading(2)), healthy_node());
     for _ in 0..3 {
         decide(&next, &facts, NOW).actions.iter().for_each(|action| apply(&next, &mut facts, action));
     }
-    assert_eq!(words(&converge(&before, &mut facts)), ["activate", "restart base"]);
+    assert_eq!(describe(&converge(&before, &mut facts)), ["activate", "restart base"]);
 }
 
 #[test]
-fn an_agent_that_does_not_know_what_the_process_took_up_restarts_it() {
-    let (next, mut facts) = (only(2, reloading(2)), well());
-    facts.components.get_mut(&name("base")).expect("held").unit.fixed = None;
-    let rounds = words(&converge(&next, &mut facts));
+fn process_with_unknown_restart_digest_is_restarted_not_reloaded() {
+    let (next, mut facts) = (only(2, reloading(2)), healthy_node());
+    facts.components.get_mut(&name("base")).expect("installed").unit.restart_digest = None;
+    let rounds = describe(&converge(&next, &mut facts));
     assert!(rounds.contains(&"restart base".to_owned()), "{rounds:?}");
 }

@@ -10,139 +10,144 @@ use std::path::{Component, Path, PathBuf};
 
 use tar::{Entry, EntryType};
 
-use crate::host::files::{FileError, beside, inside, make_dir, parent, remove, rename_synced};
+use crate::host::files::{
+    FileError, make_dir, parent, remove, rename_synced, safe_relative_path, temporary_sibling,
+};
 
-/// Archives made with a larger window would take too much memory of a small machine (2^27 = 128 MiB).
+/// The largest zstd window (2^27 = 128 MiB). A larger one would need too much memory on a small machine.
 const LARGEST_WINDOW_LOG: u32 = 27;
 
-/// Why a bundle was not unpacked.
+/// Why unpacking a bundle failed.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
-    /// A file could not be made.
+    /// A file could not be created.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The archive ends early or is not one.
-    #[error("read the bundle `{}`", path.display())]
+    /// The archive is truncated or invalid.
+    #[error("failed to read the bundle `{}`", path.display())]
     Archive {
-        /// The bundle.
+        /// The path of the bundle.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Something in it has no place in a component's folder.
+    /// The bundle contains an unsafe entry.
     #[error("`{}` in the bundle {reason}", entry.display())]
     Refused {
         /// The path in the bundle.
         entry: PathBuf,
-        /// What is wrong with it.
+        /// Why the entry was rejected.
         reason: &'static str,
     },
 }
 
-/// Unpacks `bundle` to the folder `target`, in one step. It blocks.
+/// Unpacks `bundle` atomically into the directory `target`. This function blocks.
 pub fn unpack(bundle: &Path, target: &Path) -> Result<(), UnpackError> {
     make_dir(parent(target))?;
-    let temporary = beside(target);
+    let temporary = temporary_sibling(target);
     remove(&temporary)?;
-    let done = unpack_into(bundle, &temporary).and_then(|()| Ok(settle(&temporary, target)?));
-    if done.is_err() {
+    let result = unpack_into(bundle, &temporary).and_then(|()| Ok(commit(&temporary, target)?));
+    if result.is_err() {
         remove(&temporary)?;
     }
-    done
+    result
 }
 
-fn settle(temporary: &Path, target: &Path) -> Result<(), FileError> {
-    let dir = File::open(temporary).map_err(FileError::of("open", temporary))?;
-    // One call for all files: a bundle has hundreds, and each would wait for the disk on its own.
-    rustix::fs::syncfs(&dir).map_err(|error| FileError::of("sync", temporary)(error.into()))?;
+fn commit(temporary: &Path, target: &Path) -> Result<(), FileError> {
+    let dir = File::open(temporary).map_err(FileError::context("open", temporary))?;
+    // One `syncfs` covers all files. A bundle has hundreds, and syncing each one would be slow.
+    rustix::fs::syncfs(&dir).map_err(|error| FileError::context("sync", temporary)(error.into()))?;
     remove(target)?;
     rename_synced(temporary, target)
 }
 
 fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
     let broken = |source| UnpackError::Archive { path: bundle.to_owned(), source };
-    fs::create_dir(dir).map_err(FileError::of("create the folder", dir))?;
-    let file = File::open(bundle).map_err(FileError::of("open", bundle))?;
+    fs::create_dir(dir).map_err(FileError::context("create the directory", dir))?;
+    let file = File::open(bundle).map_err(FileError::context("open", bundle))?;
     let mut decoder = zstd::Decoder::new(file).map_err(broken)?;
     decoder.window_log_max(LARGEST_WINDOW_LOG).map_err(broken)?;
     let mut archive = tar::Archive::new(decoder);
-    let mut folders = Vec::new();
+    let mut dirs = Vec::new();
     for entry in archive.entries().map_err(broken)? {
         let mut entry = entry.map_err(broken)?;
         let path = entry.path().map_err(broken)?.into_owned();
         let refuse = |reason| UnpackError::Refused { entry: path.clone(), reason };
-        let clean = inside(&path).ok_or_else(|| refuse("leads out of its folder"))?;
+        let clean = safe_relative_path(&path).ok_or_else(|| refuse("escapes the target directory"))?;
         let mode = entry.header().mode().map_err(broken)? & 0o777;
-        let place = dir.join(&clean);
-        real_parents(dir, &clean).map_err(refuse)?;
+        let destination = dir.join(&clean);
+        create_real_parents(dir, &clean).map_err(refuse)?;
         match entry.header().entry_type() {
             EntryType::Directory => {
-                make_dir(&place)?;
-                folders.push((place, mode));
+                make_dir(&destination)?;
+                dirs.push((destination, mode));
             }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                lay_down(&mut entry, &place, mode).map_err(FileError::of("write", &place))?;
+                extract_file(&mut entry, &destination, mode)
+                    .map_err(FileError::context("write", &destination))?;
             }
             EntryType::Symlink => {
-                let to = link_of(&entry).map_err(broken)?;
+                let to = link_target(&entry).map_err(broken)?;
                 if !stays_inside(&clean, &to) {
-                    return Err(refuse("is a link that leads out of its folder"));
+                    return Err(refuse("is a link that escapes the target directory"));
                 }
-                remove(&place)?;
-                symlink(&to, &place).map_err(FileError::of("link", &place))?;
+                remove(&destination)?;
+                symlink(&to, &destination).map_err(FileError::context("link", &destination))?;
             }
             EntryType::Link => {
-                let to = link_of(&entry).map_err(broken)?;
-                let to = inside(&to).ok_or_else(|| refuse("is a link that leads out of its folder"))?;
-                real_parents(dir, &to).map_err(refuse)?;
-                remove(&place)?;
-                fs::hard_link(dir.join(to), &place).map_err(FileError::of("link", &place))?;
+                let to = link_target(&entry).map_err(broken)?;
+                let to = safe_relative_path(&to)
+                    .ok_or_else(|| refuse("is a link that escapes the target directory"))?;
+                create_real_parents(dir, &to).map_err(refuse)?;
+                remove(&destination)?;
+                fs::hard_link(dir.join(to), &destination)
+                    .map_err(FileError::context("link", &destination))?;
             }
             EntryType::XGlobalHeader => {}
-            _ => return Err(refuse("is neither a file, a folder nor a link")),
+            _ => return Err(refuse("is not a file, a directory or a link")),
         }
     }
-    // Last, because a folder may be without the right to write into it.
-    for (folder, mode) in folders.into_iter().rev() {
+    // Directory modes are set last, because a directory may be read-only.
+    for (subdir, mode) in dirs.into_iter().rev() {
         let permissions = Permissions::from_mode(mode);
-        fs::set_permissions(&folder, permissions).map_err(FileError::of("set the mode of", &folder))?;
+        fs::set_permissions(&subdir, permissions).map_err(FileError::context("set the mode of", &subdir))?;
     }
     Ok(())
 }
 
-fn lay_down<R: Read>(entry: &mut Entry<'_, R>, place: &Path, mode: u32) -> io::Result<()> {
-    match fs::remove_file(place) {
+fn extract_file<R: Read>(entry: &mut Entry<'_, R>, destination: &Path, mode: u32) -> io::Result<()> {
+    match fs::remove_file(destination) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(place)?;
-    // Programs have tens of MiB, which would go to the kernel in pieces of 8 KiB.
+    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(destination)?;
+    // Binaries are tens of MiB, which would otherwise be written in 8 KiB chunks.
     let mut file = io::BufWriter::with_capacity(64 << 10, file);
     io::copy(entry, &mut file)?;
     file.into_inner()?.set_permissions(Permissions::from_mode(mode))
 }
 
-fn link_of<R: Read>(entry: &Entry<'_, R>) -> io::Result<PathBuf> {
+fn link_target<R: Read>(entry: &Entry<'_, R>) -> io::Result<PathBuf> {
     let name = entry.link_name()?.ok_or_else(|| io::Error::other("a link without a target"))?;
     Ok(name.into_owned())
 }
 
-/// Makes the folders above `path`, none of which may be a link: so whatever is written lands where its name says.
-fn real_parents(dir: &Path, path: &Path) -> Result<(), &'static str> {
-    let mut place = dir.to_owned();
+/// Creates the parent directories of `path`. None may be a symlink, so that a write cannot be redirected.
+fn create_real_parents(dir: &Path, path: &Path) -> Result<(), &'static str> {
+    let mut destination = dir.to_owned();
     for part in path.parent().into_iter().flat_map(Path::components) {
-        place.push(part);
-        match fs::symlink_metadata(&place) {
+        destination.push(part);
+        match fs::symlink_metadata(&destination) {
             Ok(found) if found.is_dir() => {}
-            Ok(_) => return Err("lies below something that is not a folder"),
-            Err(_) => fs::create_dir(&place).map_err(|_| "lies in a folder that cannot be made")?,
+            Ok(_) => return Err("has a parent that is not a directory"),
+            Err(_) => fs::create_dir(&destination).map_err(|_| "is in a directory that cannot be created")?,
         }
     }
     Ok(())
 }
 
-/// Whether a link at `path` to `target` stays inside. `..` may stand only at the beginning: behind a name, which may be
-/// a link itself, nobody could tell where it leads.
+/// Whether a link at `path` to `target` stays inside the bundle. `..` is allowed only at the start, because
+/// after a name that may itself be a link it could lead anywhere.
 fn stays_inside(path: &Path, target: &Path) -> bool {
     let mut depth = path.components().count().saturating_sub(1);
     let mut named = false;
@@ -214,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leads_out_and_nothing_is_left() {
+    fn unsafe_entries_are_rejected_and_leave_no_files() {
         let file = EntryType::Regular;
         let link = EntryType::Symlink;
         let cases: [&[(&str, EntryType, u32, &str)]; 10] = [
@@ -240,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_bundle_leaves_nothing() {
+    fn truncated_bundle_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let text = "x".repeat(100_000);
         let path = bundle(dir.path(), &[("a", EntryType::Regular, 0o644, &text)]);

@@ -7,62 +7,66 @@ use castrum_model::call::{Call, Target};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use crate::http::{Answer, Ask, HttpError, request};
+use crate::http::{HttpError, HttpRequestOptions, HttpResponse, request};
 
-/// How much of a refusal is told.
-const SAID: usize = 200;
+/// How many characters of an error response are reported.
+const MAX_ERROR_CHARS: usize = 200;
 
-/// Why a call came to nothing.
+/// Why an HTTP call to a component failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// It was not made.
-    #[error("call {target}")]
-    Unmade {
-        /// What was called.
+    /// The request could not be completed.
+    #[error("failed to call {target}")]
+    Transport {
+        /// The method and URL.
         target: String,
-        /// Why not.
+        /// The underlying error.
         source: HttpError,
     },
-    /// It was refused.
-    #[error("{target} answered {status}: {said}")]
+    /// The component returned an error status.
+    #[error("{target} returned {status}: {message}")]
     Refused {
-        /// What was called.
+        /// The method and URL.
         target: String,
         /// The status code.
         status: u16,
-        /// The beginning of the answer, without what is secret.
-        said: String,
+        /// The start of the response body, with secrets redacted.
+        message: String,
     },
 }
 
-/// What a call is made with, beside what is described.
-pub(super) struct With<'a> {
-    /// Its URL, with what was to be filled in.
+/// The parameters of a call that the stack's definition does not fix.
+pub(super) struct CallOptions<'a> {
+    /// The URL, with placeholders filled in.
     pub(super) url: String,
-    /// Its body, likewise.
+    /// The body, with placeholders filled in.
     pub(super) body: Option<&'a Value>,
     /// The timeout for the whole call.
     pub(super) timeout: Duration,
     /// The limit for the response body, in bytes.
-    pub(super) cap: usize,
+    pub(super) max_bytes: usize,
 }
 
-/// Makes a call. What is told of a refusal is what `strike` leaves of it.
-pub(super) async fn make(
+/// Sends a call. The body of an error response is passed through `redact` before it is reported.
+pub(super) async fn send(
     tls: Option<&Arc<ClientConfig>>,
     call: &Call,
-    With { url, body, timeout, cap }: With<'_>,
-    strike: impl Fn(String) -> String,
-) -> Result<Answer, CallError> {
+    CallOptions { url, body, timeout, max_bytes }: CallOptions<'_>,
+    redact: impl Fn(String) -> String,
+) -> Result<HttpResponse, CallError> {
     let target = format!("{} {url}", call.method);
     let to = Target { socket: call.target.socket.clone(), url };
-    let answer = request(tls, &to, Ask { method: &call.method, body, timeout, cap }).await;
-    let answer = answer.map_err(|source| CallError::Unmade { target: target.clone(), source })?;
-    if accepted(call, answer.status) {
-        return Ok(answer);
+    let response =
+        request(tls, &to, HttpRequestOptions { method: &call.method, body, timeout, max_bytes }).await;
+    let response = response.map_err(|source| CallError::Transport { target: target.clone(), source })?;
+    if accepted(call, response.status) {
+        return Ok(response);
     }
-    let said = strike(String::from_utf8_lossy(&answer.body).trim().to_owned()).chars().take(SAID).collect();
-    Err(CallError::Refused { target, status: answer.status, said })
+    let message = redact(String::from_utf8_lossy(&response.body).trim().to_owned())
+        .chars()
+        .take(MAX_ERROR_CHARS)
+        .collect();
+    Err(CallError::Refused { target, status: response.status, message })
 }
 
 pub(super) fn accepted(call: &Call, status: u16) -> bool {

@@ -5,117 +5,129 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_model::availability::{Availability, AvailabilityCalls, Leave, LeaveCalls, Left};
+use castrum_model::availability::{
+    Availability, AvailabilityCalls, DecommissionCalls, DecommissionProgress, DecommissionStep,
+};
 use castrum_model::names::NodeName;
 use rustls::ClientConfig;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::availability::{SetError, make, members, set, text};
+use super::availability::{AvailabilityError, members, send_call, set, text};
 
-/// How long an answer is held back while workload ends.
-pub(crate) const HOLD: Duration = Duration::from_secs(15);
-/// How often what is left of it is counted meanwhile.
-const AGAIN: Duration = Duration::from_millis(500);
+/// How long a response is delayed while workloads stop.
+pub(crate) const DRAIN_WAIT: Duration = Duration::from_secs(15);
+/// How often the remaining workloads are counted during a drain.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Sees off every member that `node` is known by, as far as `leave` says, and tells what is left of them: at once, or when
-/// workload has not ended within `hold`.
-pub(crate) async fn see_off(
+/// Decommissions every member with the name `node`, up to the stage `leave`, and returns the remaining
+/// members and workloads. A drain waits up to `max_wait` for workloads to stop.
+pub(crate) async fn decommission_members(
     tls: Option<&Arc<ClientConfig>>,
     calls: &AvailabilityCalls,
     node: &NodeName,
-    leave: Leave,
-    hold: Duration,
-) -> Result<Left, SetError> {
+    leave: DecommissionStep,
+    max_wait: Duration,
+) -> Result<DecommissionProgress, AvailabilityError> {
     let availability = match leave {
-        Leave::Stay => Some(Availability::Active),
-        Leave::Cordon => Some(Availability::Cordoned),
-        Leave::Drain => Some(Availability::Drained),
-        Leave::Force => None,
+        DecommissionStep::Cancel => Some(Availability::Active),
+        DecommissionStep::Cordon => Some(Availability::Cordoned),
+        DecommissionStep::Drain => Some(Availability::Drained),
+        DecommissionStep::Force => None,
     };
     if let Some(availability) = availability {
         match set(tls, calls, node, availability).await {
-            Err(SetError::NoMember(_)) => return Ok(Left::default()),
+            Err(AvailabilityError::NoMember(_)) => return Ok(DecommissionProgress::default()),
             done => done?,
         }
     }
-    let until = Instant::now() + hold;
+    let until = Instant::now() + max_wait;
     loop {
-        let left = forget_idle(tls, calls, node, leave).await?;
-        if leave != Leave::Drain || left.members == 0 || Instant::now() > until {
-            return Ok(left);
+        let remaining = remove_idle_members(tls, calls, node, leave).await?;
+        if leave != DecommissionStep::Drain || remaining.members == 0 || Instant::now() > until {
+            return Ok(remaining);
         }
-        sleep(AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Makes members of a node's name ones no more, but for the one that the node is itself.
-pub(crate) async fn supersede(
+/// Removes all members with the name `node` except `own`, which is the node's current member ID.
+pub(crate) async fn remove_stale_members(
     tls: Option<&Arc<ClientConfig>>,
     calls: &AvailabilityCalls,
     node: &NodeName,
     own: &str,
-) -> Result<(), SetError> {
+) -> Result<(), AvailabilityError> {
     let all = members(tls, calls, node).await?;
-    // Whoever is not listed is not known to be the newer one.
+    // If `own` is not listed, there is no evidence that it is the newer member.
     if !all.iter().any(|member| member.id == own) {
-        return Err(SetError::NoMember(node.clone()));
+        return Err(AvailabilityError::NoMember(node.clone()));
     }
     for member in all.iter().filter(|member| member.id != own) {
-        forget(tls, &calls.leave, &member.id).await?;
+        remove_member(tls, &calls.leave, &member.id).await?;
     }
     Ok(())
 }
 
-/// Which member the node itself is.
-pub(crate) async fn own_member(
+/// Returns this node's member ID.
+pub(crate) async fn own_member_id(
     tls: Option<&Arc<ClientConfig>>,
     calls: &AvailabilityCalls,
-) -> Result<String, SetError> {
-    let answer = make(tls, &calls.leave.own, &[], None).await?;
-    let told: Value =
-        serde_json::from_slice(&answer.body).map_err(|error| SetError::List(error.to_string()))?;
+) -> Result<String, AvailabilityError> {
+    let response = send_call(tls, &calls.leave.own, &[], None).await?;
+    let body: Value =
+        serde_json::from_slice(&response.body).map_err(|error| AvailabilityError::List(error.to_string()))?;
     let pointer = &calls.leave.own_id;
-    told.pointer(pointer).map(text).ok_or_else(|| SetError::List(format!("nothing is at `{pointer}`")))
+    body.pointer(pointer).map(text).ok_or_else(|| AvailabilityError::List(format!("no value at `{pointer}`")))
 }
 
-async fn forget_idle(
+async fn remove_idle_members(
     tls: Option<&Arc<ClientConfig>>,
     calls: &AvailabilityCalls,
     node: &NodeName,
-    leave: Leave,
-) -> Result<Left, SetError> {
-    let mut left = Left::default();
+    leave: DecommissionStep,
+) -> Result<DecommissionProgress, AvailabilityError> {
+    let mut remaining = DecommissionProgress::default();
     for member in members(tls, calls, node).await? {
         let busy = match leave {
-            Leave::Stay | Leave::Cordon => None,
-            Leave::Drain if member.alive => Some(busy(tls, &calls.leave, &member.id).await?),
-            Leave::Drain | Leave::Force => Some(0),
+            DecommissionStep::Cancel | DecommissionStep::Cordon => None,
+            DecommissionStep::Drain if member.alive => {
+                Some(count_active_tasks(tls, &calls.leave, &member.id).await?)
+            }
+            DecommissionStep::Drain | DecommissionStep::Force => Some(0),
         };
         if busy == Some(0) {
-            forget(tls, &calls.leave, &member.id).await?;
+            remove_member(tls, &calls.leave, &member.id).await?;
         } else {
-            left.members += 1;
-            left.workload += busy.unwrap_or(0);
+            remaining.members += 1;
+            remaining.workload += busy.unwrap_or(0);
         }
     }
-    Ok(left)
+    Ok(remaining)
 }
 
-/// How many tasks have not ended on a member.
-async fn busy(tls: Option<&Arc<ClientConfig>>, calls: &LeaveCalls, member: &str) -> Result<u32, SetError> {
-    let answer = make(tls, &calls.tasks, &[("id", member)], None).await?;
+/// Counts the unfinished tasks of a member.
+async fn count_active_tasks(
+    tls: Option<&Arc<ClientConfig>>,
+    calls: &DecommissionCalls,
+    member: &str,
+) -> Result<u32, AvailabilityError> {
+    let response = send_call(tls, &calls.tasks, &[("id", member)], None).await?;
     let tasks: Vec<Value> =
-        serde_json::from_slice(&answer.body).map_err(|error| SetError::List(error.to_string()))?;
-    // A state that is not known may be anything, and counts as busy.
+        serde_json::from_slice(&response.body).map_err(|error| AvailabilityError::List(error.to_string()))?;
+    // A task in an unknown state counts as active.
     let ended = |task: &&Value| {
         task.pointer(&calls.state).and_then(Value::as_str).is_some_and(|state| calls.ended.contains(state))
     };
     Ok(u32::try_from(tasks.iter().filter(|task| !ended(task)).count()).unwrap_or(u32::MAX))
 }
 
-async fn forget(tls: Option<&Arc<ClientConfig>>, calls: &LeaveCalls, member: &str) -> Result<(), SetError> {
-    make(tls, &calls.forget, &[("id", member)], None).await.map(drop)
+async fn remove_member(
+    tls: Option<&Arc<ClientConfig>>,
+    calls: &DecommissionCalls,
+    member: &str,
+) -> Result<(), AvailabilityError> {
+    send_call(tls, &calls.forget, &[("id", member)], None).await.map(drop)
 }
 
 #[cfg(test)]

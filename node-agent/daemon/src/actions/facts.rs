@@ -5,48 +5,48 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use castrum_agent_core::{NodeFacts, SetFacts};
+use castrum_agent_core::{NodeFacts, ReleaseFacts};
 use castrum_model::manifest::Manifest;
 use castrum_model::names::ComponentName;
 
 use super::activation::{unit_link, unit_target};
-use crate::host::accounts::{self, Ids};
+use crate::host::accounts::{self, OwnerIds};
 use crate::host::files::{FileError, parent, sweep};
 use crate::identity::authorized_keys::access_keys;
-use crate::identity::rotation::equipped;
+use crate::identity::rotation::installed_credentials;
 use crate::paths::Paths;
 
-/// Removes what an agent that died left half done, and lets components reach their folders.
-pub fn tidy(paths: &Paths) -> Result<(), FileError> {
-    for dir in [paths.store(), paths.config(), paths.sets()] {
+/// Removes temporary files left by a crashed agent, and makes the state directory traversable for components.
+pub fn clean_up(paths: &Paths) -> Result<(), FileError> {
+    for dir in [paths.store(), paths.config(), paths.releases()] {
         sweep(&dir)?;
     }
     let state = paths.state();
-    // Components keep their data below it, under accounts of their own.
+    // Components keep their data below this directory and run under their own accounts.
     fs::set_permissions(&state, Permissions::from_mode(0o711))
-        .map_err(FileError::of("set the mode of", &state))?;
+        .map_err(FileError::context("set the mode of", &state))?;
     sweep(parent(&paths.active()))
 }
 
-/// The part of the facts that is on the disk.
+/// Reads the node facts that are stored on disk.
 pub fn probe(paths: &Paths, manifest: &Manifest) -> Result<NodeFacts, FileError> {
     let accounts = accounts::all(paths)?;
-    let sets = names(&paths.sets())?;
+    let releases = names(&paths.releases())?;
     let active = fs::read_link(paths.active()).ok();
     let active = active.and_then(|target| Some(target.file_name()?.to_string_lossy().into_owned()));
     let components = manifest.components.iter().map(|c| &c.name);
     Ok(NodeFacts {
         stores: names(&paths.store())?,
         configs: names(&paths.config())?,
-        sets: sets
+        releases: releases
             .iter()
-            .map(|set| Ok((set.clone(), set_facts(&paths.sets().join(set))?)))
+            .map(|release| Ok((release.clone(), release_facts(&paths.releases().join(release))?)))
             .collect::<Result<_, FileError>>()?,
-        active: active.filter(|set| sets.contains(set)),
+        active: active.filter(|release| releases.contains(release)),
         linked: components.filter(|name| is_linked(paths, name)).cloned().collect(),
-        folders: folders(paths, manifest, &accounts),
+        directories: existing_dirs(paths, manifest, &accounts),
         accounts: accounts.into_keys().collect(),
-        credentials: equipped(paths)?,
+        credentials: installed_credentials(paths)?,
         authorized_keys: access_keys(paths, &manifest.cluster)?,
         ..NodeFacts::default()
     })
@@ -56,15 +56,15 @@ fn is_linked(paths: &Paths, component: &ComponentName) -> bool {
     fs::read_link(unit_link(paths, component)).is_ok_and(|target| target == unit_target(component))
 }
 
-/// The entries of a folder, without those that are not finished.
+/// Lists a directory, skipping temporary entries.
 fn names(dir: &Path) -> Result<BTreeSet<String>, FileError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        entries => entries.map_err(FileError::of("list", dir))?,
+        entries => entries.map_err(FileError::context("list", dir))?,
     };
     let mut names = BTreeSet::new();
     for entry in entries {
-        let name = entry.map_err(FileError::of("list", dir))?.file_name().to_string_lossy().into_owned();
+        let name = entry.map_err(FileError::context("list", dir))?.file_name().to_string_lossy().into_owned();
         if !name.starts_with('.') {
             names.insert(name);
         }
@@ -72,10 +72,10 @@ fn names(dir: &Path) -> Result<BTreeSet<String>, FileError> {
     Ok(names)
 }
 
-fn set_facts(set: &Path) -> Result<SetFacts, FileError> {
-    let mut facts = SetFacts::default();
-    for component in names(set)? {
-        let dir = set.join(component);
+fn release_facts(release: &Path) -> Result<ReleaseFacts, FileError> {
+    let mut facts = ReleaseFacts::default();
+    for component in names(release)? {
+        let dir = release.join(component);
         let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
         facts.stores.extend(fs::read_link(dir.join("store")).ok().and_then(|target| name(&target)));
         let config = fs::read_link(dir.join("config")).ok();
@@ -84,13 +84,18 @@ fn set_facts(set: &Path) -> Result<SetFacts, FileError> {
     Ok(facts)
 }
 
-/// The mode is not looked at: programs set it on their own data folders, and it would be a fight without end.
-fn folders(paths: &Paths, manifest: &Manifest, accounts: &BTreeMap<String, Ids>) -> BTreeSet<String> {
-    let all = manifest.components.iter().flat_map(|component| &component.folders);
-    let right = all.filter(|folder| {
-        let found = fs::metadata(paths.at(&folder.path)).ok().filter(fs::Metadata::is_dir);
-        let owner = accounts.get(&folder.owner);
+/// Returns the data directories that exist with the right owner. The mode is ignored, because components
+/// change it themselves and the agent would keep reverting it.
+fn existing_dirs(
+    paths: &Paths,
+    manifest: &Manifest,
+    accounts: &BTreeMap<String, OwnerIds>,
+) -> BTreeSet<String> {
+    let all = manifest.components.iter().flat_map(|component| &component.directories);
+    let matching = all.filter(|dir| {
+        let found = fs::metadata(paths.at(&dir.path)).ok().filter(fs::Metadata::is_dir);
+        let owner = accounts.get(&dir.owner);
         found.zip(owner).is_some_and(|(found, owner)| found.uid() == owner.0)
     });
-    right.map(|folder| folder.path.clone()).collect()
+    matching.map(|dir| dir.path.clone()).collect()
 }

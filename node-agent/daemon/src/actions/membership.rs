@@ -1,4 +1,5 @@
-//! Joins or leaves a component's own cluster, such as a Swarm. Facts from peers (join tokens) are redacted in errors.
+//! Joins or leaves a component's own cluster, such as a Swarm. Outputs from peers (join tokens) are redacted
+//! in errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,66 +16,66 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::availability;
-use super::call::{self, CallError, With, accepted};
-use super::decommission::own_member;
-use crate::api::{Context, supersede};
-use crate::checks::assertion::{check, denied};
+use super::call::{self, CallError, CallOptions, accepted};
+use super::decommission::own_member_id;
+use crate::api::{Context, request_stale_member_removal};
+use crate::checks::assertion::{check, confirm_false};
 use crate::error::chain;
 use crate::host::systemd::{Systemd, SystemdError};
-use crate::http::{Ask, HttpError, request};
+use crate::http::{HttpError, HttpRequestOptions, request};
 use crate::identity::Tls;
 use crate::paths::Paths;
-use crate::preflight::ports::{is_listened_on, listening};
+use crate::preflight::ports::{is_listened_on, listening_component};
 
-const ASK: Duration = Duration::from_secs(5);
-/// Joining may mean to fetch state from others first.
-const CALL: Duration = Duration::from_secs(30);
-const SETTLE: Duration = Duration::from_secs(10);
-/// Who goes on with joining by itself has become a member in this time.
-const HALF_WAY: Duration = Duration::from_secs(20);
-/// Who has left has let go of its ports in this time, if ever.
-const ENDING: Duration = Duration::from_secs(3);
-const AGAIN: Duration = Duration::from_millis(200);
-const MOST: usize = 1 << 20;
-const OPEN: &str = "${fact:";
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a join call, which may first have to fetch state from other members.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a component gets to complete an interrupted join on its own.
+const PARTIAL_JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a component gets to release its ports after leaving.
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+const PLACEHOLDER_PREFIX: &str = "${output:";
 
-/// Why the node is not a member (yet).
+/// Why joining or leaving a component's cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The component has no membership.
     #[error("`{0}` has no membership")]
     None(String),
-    /// A fact is needed, and there is nobody to ask for it.
-    #[error("the fact `{0}` is needed, and the manifest names nobody who has it")]
-    NobodyKnows(String),
-    /// The peer did not give a fact.
-    #[error("ask `{peer}` for the fact `{fact}`")]
-    Fact {
-        /// The peer.
+    /// A join call needs an output, but the manifest names no peer to read it from.
+    #[error("the output `{0}` is required, but the manifest names no peer that provides it")]
+    NoOutputSource(String),
+    /// Reading an output from a peer failed.
+    #[error("failed to read the output `{output}` from `{peer}`")]
+    Output {
+        /// The name of the peer.
         peer: String,
-        /// The fact.
-        fact: String,
-        /// Why not.
+        /// The name of the output.
+        output: String,
+        /// The underlying error.
         source: HttpError,
     },
-    /// A call came to nothing.
+    /// An HTTP call to the component failed.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// All was done for it, and it is no member.
-    #[error("all was done for it, and it is still no member: {0}")]
-    StillOutside(String),
-    /// All calls were made, and it has not left, or does not say so.
-    #[error("all calls were made, and it is not told that it has left: {0}")]
+    /// All join calls succeeded, but the node is not a member.
+    #[error("the join calls succeeded, but the node is still not a member: {0}")]
+    NotJoined(String),
+    /// All leave calls succeeded, but the component does not confirm that the node left.
+    #[error("the leave calls succeeded, but the component does not confirm that the node left: {0}")]
     StillMember(String),
-    /// All calls were made, and what it had its part in listens on.
-    #[error("all calls were made, and something still listens on port {0}")]
-    StillInside(u16),
-    /// What still listens was not restarted.
-    #[error("restart what has left and still listens")]
+    /// All leave calls succeeded, but a membership port is still open.
+    #[error("the leave calls succeeded, but a process still listens on port {0}")]
+    PortStillOpen(u16),
+    /// Restarting the component that still holds a membership port failed.
+    #[error("failed to restart the component that still holds a membership port")]
     Restart(#[source] SystemdError),
 }
 
-/// Makes the node a member, unless it is one.
+/// Joins the component's cluster, unless the node is already a member.
 pub(crate) async fn join(
     context: &Context,
     tls: &Tls,
@@ -85,80 +86,83 @@ pub(crate) async fn join(
     if is_member(tls, &membership.member).await.is_ok() {
         return Ok(());
     }
-    let facts = gather(context, component, membership).await?;
+    let outputs = fetch_outputs(context, component, membership).await?;
     for call in &membership.calls {
-        if let Err(error) = make(tls, call, &facts).await {
-            stays_outside(context, tls, membership, error).await?;
+        if let Err(error) = send_call(tls, call, &outputs).await {
+            recover_partial_join(context, tls, membership, error).await?;
         }
     }
-    has_joined(tls, component).await?;
-    // Of masters' memberships, the installer keeps the list.
+    wait_until_joined(tls, component).await?;
+    // The CLI manages the member list for masters.
     if let Some(calls) = component.availability.as_ref().filter(|_| context.identity.role != Role::Master) {
-        supersede_others(context, tls, component, calls).await;
+        clean_up_stale_members(context, tls, component, calls).await;
     }
     Ok(())
 }
 
-/// Waits until the node is a member of what it was to join or to found, by the component's own word.
-pub(crate) async fn has_joined(tls: &Tls, component: &ComponentManifest) -> Result<(), JoinError> {
+/// Waits until the component reports that this node is a member.
+pub(crate) async fn wait_until_joined(tls: &Tls, component: &ComponentManifest) -> Result<(), JoinError> {
     let Some(membership) = &component.membership else { return Ok(()) };
-    let until = Instant::now() + SETTLE;
+    let until = Instant::now() + CONFIRM_TIMEOUT;
     loop {
         match is_member(tls, &membership.member).await {
             Ok(()) => return Ok(()),
-            Err(seen) if Instant::now() > until => return Err(JoinError::StillOutside(seen)),
-            Err(_) => sleep(AGAIN).await,
+            Err(observed) if Instant::now() > until => return Err(JoinError::NotJoined(observed)),
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// Where a peer is lost in the middle of it, a component may be half way in, and lets nobody join again. It says then that it is not
-/// available (503); if it does not come to be a member after all, it leaves, and the next try begins anew.
-async fn stays_outside(
+/// Handles a failed join call. If a peer is lost during a join, the component may be stuck partially joined
+/// and reject further joins with 503. If it does not finish joining on its own, the node leaves so that the
+/// next attempt starts clean.
+async fn recover_partial_join(
     context: &Context,
     tls: &Tls,
     membership: &MembershipManifest,
     error: JoinError,
 ) -> Result<(), JoinError> {
-    let half_way = matches!(error, JoinError::Call(CallError::Refused { status: 503, .. }));
-    // A master may have a vote by then, which would be missing for good.
+    let partial = matches!(error, JoinError::Call(CallError::Refused { status: 503, .. }));
+    // A master may already be a voter, and leaving would lose its vote permanently.
     let votes = context.identity.role == Role::Master;
-    if !half_way || votes || membership.facts_from.is_none() || membership.leave.is_empty() {
+    if !partial || votes || membership.outputs_from.is_none() || membership.leave.is_empty() {
         return Err(error);
     }
-    let until = Instant::now() + HALF_WAY;
+    let until = Instant::now() + PARTIAL_JOIN_TIMEOUT;
     while Instant::now() < until {
         if is_member(tls, &membership.member).await.is_ok() {
             return Ok(());
         }
-        sleep(AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
-    tracing::warn!(error = chain(&error), "it is half way in: it leaves, to join anew");
+    tracing::warn!(error = chain(&error), "the node is partially joined; leaving in order to join again");
     for call in &membership.leave {
-        make(tls, call, &Facts::new()).await?;
+        send_call(tls, call, &OutputValues::new()).await?;
     }
     Err(error)
 }
 
-/// After a machine was replaced there may be members of its name that are not there any more. They harm nobody: the node is
-/// a member all the same if nobody forgets them.
-async fn supersede_others(
+/// Removes members with this node's name that a replaced machine left behind. They are harmless, so a failure
+/// is only logged.
+async fn clean_up_stale_members(
     context: &Context,
     tls: &Tls,
     component: &ComponentManifest,
     calls: &AvailabilityCalls,
 ) {
-    let done = match own_member(Some(&tls.components), calls).await {
-        Ok(own) => supersede(context, &component.name, &own).await.map_err(|error| chain(&error)),
+    let result = match own_member_id(Some(&tls.components), calls).await {
+        Ok(own) => {
+            request_stale_member_removal(context, &component.name, &own).await.map_err(|error| chain(&error))
+        }
         Err(error) => Err(chain(&error)),
     };
-    if let Err(error) = done {
-        tracing::warn!(component = %component.name, error, "earlier members of this node's name are not forgotten");
+    if let Err(error) = result {
+        tracing::warn!(component = %component.name, error, "failed to remove stale members with this node's name");
     }
 }
 
-/// Leaves what the node became a member of by an earlier founding. What has said that it is left may still have its ports, for a
-/// moment or for good, and who joins anew could not have them: it is restarted then.
+/// Leaves the cluster of a previous bootstrap. A component that keeps its membership ports open after leaving
+/// is restarted, because the next join needs those ports.
 pub(crate) async fn leave(
     paths: &Paths,
     systemd: &Systemd,
@@ -167,138 +171,151 @@ pub(crate) async fn leave(
 ) -> Result<(), JoinError> {
     let Some(membership) = &component.membership else { return Ok(()) };
     for call in &membership.leave {
-        make(tls, call, &Facts::new()).await?;
+        send_call(tls, call, &OutputValues::new()).await?;
     }
-    // Where nothing is called, it is left with what it stands on.
+    // A component without leave calls leaves together with the component that it depends on.
     if !membership.leave.is_empty() {
-        has_left(Some(&tls.components), &membership.member).await?;
+        wait_until_left(Some(&tls.components), &membership.member).await?;
     }
-    let Some(port) = kept(paths, &membership.ports).await else { return Ok(()) };
-    let component = listening(paths, port).ok_or(JoinError::StillInside(port.number))?;
-    tracing::warn!(%component, port = port.number, "it has left and still listens: it is restarted");
+    let Some(port) = port_still_open(paths, &membership.ports).await else { return Ok(()) };
+    let component = listening_component(paths, port).ok_or(JoinError::PortStillOpen(port.number))?;
+    tracing::warn!(%component, port = port.number, "restarting a component that left its cluster but still holds a port");
     systemd.restart(&component).await.map_err(JoinError::Restart)
 }
 
-/// What a component answers to the call may mean something else: only its own word counts.
-async fn has_left(tls: Option<&Arc<ClientConfig>>, member: &Assertion) -> Result<(), JoinError> {
-    let until = Instant::now() + SETTLE;
+/// Waits until the component reports that this node is not a member. The response to the leave call is not
+/// reliable.
+async fn wait_until_left(tls: Option<&Arc<ClientConfig>>, member: &Assertion) -> Result<(), JoinError> {
+    let until = Instant::now() + CONFIRM_TIMEOUT;
     loop {
-        match denied(tls, member, ASK).await {
+        match confirm_false(tls, member, QUERY_TIMEOUT).await {
             Ok(()) => return Ok(()),
-            Err(seen) if Instant::now() > until => return Err(JoinError::StillMember(seen)),
-            Err(_) => sleep(AGAIN).await,
+            Err(observed) if Instant::now() > until => return Err(JoinError::StillMember(observed)),
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// The first of some ports that is still listened on after a while.
-async fn kept(paths: &Paths, ports: &BTreeSet<Port>) -> Option<Port> {
-    let until = Instant::now() + ENDING;
+/// Waits for `ports` to close, and returns the first one that is still open after the timeout.
+async fn port_still_open(paths: &Paths, ports: &BTreeSet<Port>) -> Option<Port> {
+    let until = Instant::now() + PORT_RELEASE_TIMEOUT;
     loop {
         let port = ports.iter().find(|port| is_listened_on(paths, **port)).copied()?;
         if Instant::now() > until {
             return Some(port);
         }
-        sleep(AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn is_member(tls: &Tls, member: &Assertion) -> Result<(), String> {
-    match check(Some(&tls.components), member, ASK).await {
+    match check(Some(&tls.components), member, QUERY_TIMEOUT).await {
         (Verdict::Ok, _) => Ok(()),
-        (_, seen) => Err(seen),
+        (_, observed) => Err(observed),
     }
 }
 
-type Facts = BTreeMap<String, Value>;
+type OutputValues = BTreeMap<String, Value>;
 
-async fn gather(
+async fn fetch_outputs(
     context: &Context,
     component: &ComponentManifest,
     membership: &MembershipManifest,
-) -> Result<Facts, JoinError> {
+) -> Result<OutputValues, JoinError> {
     let mut needed = BTreeSet::new();
     for body in membership.calls.iter().filter_map(|call| call.body.as_ref()) {
-        named_facts(body, &mut needed);
+        collect_output_names(body, &mut needed);
     }
-    let mut facts = Facts::new();
+    let mut outputs = OutputValues::new();
     for name in needed {
-        let peer = membership.facts_from.as_ref().ok_or_else(|| JoinError::NobodyKnows(name.clone()))?;
-        let value = crate::api::fetch_fact(context, peer, &component.name, &name).await;
-        let value = value.map_err(|source| JoinError::Fact {
+        let peer = membership.outputs_from.as_ref().ok_or_else(|| JoinError::NoOutputSource(name.clone()))?;
+        let value = crate::api::fetch_output(context, peer, &component.name, &name).await;
+        let value = value.map_err(|source| JoinError::Output {
             peer: peer.name.to_string(),
-            fact: name.clone(),
+            output: name.clone(),
             source,
         })?;
-        facts.insert(name, value);
+        outputs.insert(name, value);
     }
-    Ok(facts)
+    Ok(outputs)
 }
 
-async fn make(tls: &Tls, call: &Call, facts: &Facts) -> Result<(), JoinError> {
-    let body = call.body.as_ref().map(|body| filled(body, facts));
-    let with = With { url: call.target.url.clone(), body: body.as_ref(), timeout: CALL, cap: MOST };
-    call::make(Some(&tls.components), call, with, |said| struck(said, facts)).await?;
+async fn send_call(tls: &Tls, call: &Call, outputs: &OutputValues) -> Result<(), JoinError> {
+    let body = call.body.as_ref().map(|body| substitute_outputs(body, outputs));
+    let options = CallOptions {
+        url: call.target.url.clone(),
+        body: body.as_ref(),
+        timeout: CALL_TIMEOUT,
+        max_bytes: MAX_RESPONSE_BYTES,
+    };
+    call::send(Some(&tls.components), call, options, |message| redact_outputs(message, outputs)).await?;
     Ok(())
 }
 
-/// An answer with the values of facts struck out.
-fn struck(mut said: String, facts: &Facts) -> String {
-    for value in facts.values() {
+/// Redacts the values of `outputs` in a response.
+fn redact_outputs(mut message: String, outputs: &OutputValues) -> String {
+    for value in outputs.values() {
         let text = availability::text(value);
         if !text.is_empty() {
-            said = said.replace(&text, "***");
+            message = message.replace(&text, "***");
         }
     }
-    said
+    message
 }
 
-/// The names of the facts that a body asks for.
-fn named_facts(body: &Value, names: &mut BTreeSet<String>) {
+/// Collects the names of the outputs that a request body refers to.
+fn collect_output_names(body: &Value, names: &mut BTreeSet<String>) {
     match body {
         Value::String(text) => {
-            for rest in text.split(OPEN).skip(1) {
+            for rest in text.split(PLACEHOLDER_PREFIX).skip(1) {
                 names.extend(rest.split_once('}').map(|(name, _)| name.to_owned()));
             }
         }
-        Value::Array(items) => items.iter().for_each(|item| named_facts(item, names)),
-        Value::Object(fields) => fields.values().for_each(|field| named_facts(field, names)),
+        Value::Array(items) => items.iter().for_each(|item| collect_output_names(item, names)),
+        Value::Object(fields) => fields.values().for_each(|field| collect_output_names(field, names)),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
 
-/// A body with the facts filled in. A string that is one fact and nothing else becomes the fact, whatever its type.
-fn filled(body: &Value, facts: &Facts) -> Value {
+/// Substitutes outputs into a request body. A string that is exactly one placeholder takes the output's JSON
+/// type.
+fn substitute_outputs(body: &Value, outputs: &OutputValues) -> Value {
     match body {
         Value::String(text) => {
-            let whole = text.strip_prefix(OPEN).and_then(|rest| rest.strip_suffix('}'));
-            if let Some(value) = whole.and_then(|name| facts.get(name)) {
+            let whole = text.strip_prefix(PLACEHOLDER_PREFIX).and_then(|rest| rest.strip_suffix('}'));
+            if let Some(value) = whole.and_then(|name| outputs.get(name)) {
                 return value.clone();
             }
-            let filled = facts.iter().fold(text.clone(), |text, (name, value)| {
+            let filled = outputs.iter().fold(text.clone(), |text, (name, value)| {
                 let value = availability::text(value);
-                text.replace(&format!("{OPEN}{name}}}"), &value)
+                text.replace(&format!("{PLACEHOLDER_PREFIX}{name}}}"), &value)
             });
             Value::String(filled)
         }
-        Value::Array(items) => items.iter().map(|item| filled(item, facts)).collect(),
-        Value::Object(fields) => {
-            Value::Object(fields.iter().map(|(key, field)| (key.clone(), filled(field, facts))).collect())
-        }
+        Value::Array(items) => items.iter().map(|item| substitute_outputs(item, outputs)).collect(),
+        Value::Object(fields) => Value::Object(
+            fields.iter().map(|(key, field)| (key.clone(), substitute_outputs(field, outputs))).collect(),
+        ),
         Value::Null | Value::Bool(_) | Value::Number(_) => body.clone(),
     }
 }
 
-/// Reads a fact from the component of this node.
-pub(crate) async fn read_fact(tls: &Tls, call: &Call, pointer: &str) -> Result<Value, String> {
-    let ask = Ask { method: &call.method, body: call.body.as_ref(), timeout: ASK, cap: MOST };
-    let answer = request(Some(&tls.components), &call.target, ask).await.map_err(|error| chain(&error))?;
-    if !accepted(call, answer.status) {
-        return Err(format!("the component answered {}", answer.status));
+/// Reads an output from a component on this node.
+pub(crate) async fn read_output(tls: &Tls, call: &Call, pointer: &str) -> Result<Value, String> {
+    let options = HttpRequestOptions {
+        method: &call.method,
+        body: call.body.as_ref(),
+        timeout: QUERY_TIMEOUT,
+        max_bytes: MAX_RESPONSE_BYTES,
+    };
+    let response =
+        request(Some(&tls.components), &call.target, options).await.map_err(|error| chain(&error))?;
+    if !accepted(call, response.status) {
+        return Err(format!("the component returned status {}", response.status));
     }
-    let value: Value =
-        serde_json::from_slice(&answer.body).map_err(|_| "the component's answer is not JSON".to_owned())?;
-    value.pointer(pointer).cloned().ok_or_else(|| format!("there is nothing at `{pointer}` in its answer"))
+    let value: Value = serde_json::from_slice(&response.body)
+        .map_err(|_| "the component's response is not JSON".to_owned())?;
+    value.pointer(pointer).cloned().ok_or_else(|| format!("the response has no value at `{pointer}`"))
 }
 
 #[cfg(test)]
@@ -310,26 +327,26 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test(start_paused = true)]
-    async fn a_port_is_waited_for_and_said_if_it_is_kept() {
-        let dir = tempfile::tempdir().expect("a folder");
+    async fn waits_for_ports_to_close_and_reports_one_that_stays_open() {
+        let dir = tempfile::tempdir().expect("a directory");
         let table = dir.path().join("proc/net/tcp");
-        std::fs::create_dir_all(table.parent().expect("a folder")).expect("made");
+        std::fs::create_dir_all(table.parent().expect("a directory")).expect("created");
         let line =
             "\n 0: 0100007F:1F0A 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 123 1 0 100\n";
         std::fs::write(&table, line).expect("written");
         let port = Port { number: 7946, protocol: Protocol::Tcp };
         let (paths, ports) = (Paths::new(dir.path()), BTreeSet::from([port]));
-        assert_eq!(kept(&paths, &ports).await, Some(port));
-        let begun = Instant::now();
+        assert_eq!(port_still_open(&paths, &ports).await, Some(port));
+        let start = Instant::now();
         let ends = async {
-            sleep(ENDING / 2).await;
+            sleep(PORT_RELEASE_TIMEOUT / 2).await;
             std::fs::write(&table, "\n").expect("written");
         };
-        assert_eq!(tokio::join!(kept(&paths, &ports), ends).0, None);
-        assert!(begun.elapsed() >= ENDING / 2, "it did not wait");
+        assert_eq!(tokio::join!(port_still_open(&paths, &ports), ends).0, None);
+        assert!(start.elapsed() >= PORT_RELEASE_TIMEOUT / 2, "it did not wait");
     }
 
-    /// What tells whether a node is a member, by an engine that answers with one state after the other.
+    /// Starts a fake engine that returns `states` in order, and returns a membership assertion against it.
     async fn engine(states: &'static [&'static str]) -> Assertion {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -342,34 +359,35 @@ mod tests {
                 let _ = stream.write_all((head + &body).as_bytes()).await;
             }
         });
-        let told = json!({ "http": {
+        let definition = json!({ "http": {
             "url": format!("http://{address}/info"), "pointer": "/state", "equals": "active"
         }});
-        serde_json::from_value(told).expect("an assertion")
+        serde_json::from_value(definition).expect("an assertion")
     }
 
     #[tokio::test]
-    async fn who_has_left_says_so_itself() {
-        let begun = Instant::now();
-        has_left(None, &engine(&["active", "active", "inactive"]).await).await.expect("it has left");
-        assert!(begun.elapsed() >= 2 * AGAIN, "it was a member");
+    async fn leave_waits_for_the_component_to_confirm() {
+        let start = Instant::now();
+        wait_until_left(None, &engine(&["active", "active", "inactive"]).await).await.expect("it has left");
+        assert!(start.elapsed() >= 2 * POLL_INTERVAL, "returned while the node was still a member");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_does_not_answer_has_not_said_that_it_has_left() {
-        let left = has_left(None, &engine(&[]).await).await;
+    async fn unresponsive_component_does_not_count_as_having_left() {
+        let left = wait_until_left(None, &engine(&[]).await).await;
         assert!(matches!(left, Err(JoinError::StillMember(_))), "{left:?}");
     }
 
     #[test]
-    fn facts_are_found_filled_in_and_struck_out() {
-        let body = json!({ "JoinToken": "${fact:token}", "Addrs": ["${fact:host}:2377"], "n": 1 });
+    fn outputs_are_collected_substituted_and_redacted() {
+        let body = json!({ "JoinToken": "${output:token}", "Addrs": ["${output:host}:2377"], "n": 1 });
         let mut names = BTreeSet::new();
-        named_facts(&body, &mut names);
+        collect_output_names(&body, &mut names);
         assert_eq!(names, BTreeSet::from(["host".to_owned(), "token".to_owned()]));
-        let facts = Facts::from([("host".into(), json!("10.0.0.1")), ("token".into(), json!("SWMTKN-1-x"))]);
+        let outputs =
+            OutputValues::from([("host".into(), json!("10.0.0.1")), ("token".into(), json!("SWMTKN-1-x"))]);
         let full = json!({ "JoinToken": "SWMTKN-1-x", "Addrs": ["10.0.0.1:2377"], "n": 1 });
-        assert_eq!(filled(&body, &facts), full);
-        assert_eq!(struck("bad token SWMTKN-1-x".to_owned(), &facts), "bad token ***");
+        assert_eq!(substitute_outputs(&body, &outputs), full);
+        assert_eq!(redact_outputs("bad token SWMTKN-1-x".to_owned(), &outputs), "bad token ***");
     }
 }

@@ -8,42 +8,42 @@ use std::sync::Mutex;
 use castrum_model::names::Digest;
 
 use crate::error::chain;
-use crate::host::files::{read_if_there, write_whole};
+use crate::host::files::{read_if_exists, write_atomic};
 use crate::sync::lock;
 
-/// So many are given, and kept in the depot for that.
-const KEPT: usize = 3;
+/// How many agent versions are served and kept in the artifact store.
+const MAX_VERSIONS: usize = 3;
 
-/// The agents that manifests have named, the newest first.
-pub(super) struct Agents {
+/// The digests of the agent binaries from recent manifests, newest first.
+pub(super) struct AgentBinaries {
     path: PathBuf,
-    known: Mutex<Vec<Digest>>,
+    digests: Mutex<Vec<Digest>>,
 }
 
-impl Agents {
+impl AgentBinaries {
     pub(super) fn open(path: PathBuf) -> Self {
-        let text = read_if_there(&path).ok().flatten().unwrap_or_default();
-        let known = String::from_utf8_lossy(&text).lines().filter_map(|line| line.parse().ok()).collect();
-        Self { path, known: Mutex::new(known) }
+        let text = read_if_exists(&path).ok().flatten().unwrap_or_default();
+        let digests = String::from_utf8_lossy(&text).lines().filter_map(|line| line.parse().ok()).collect();
+        Self { path, digests: Mutex::new(digests) }
     }
 
-    /// Takes down that the newest manifest names `agent`.
-    pub(super) fn adopt(&self, agent: &Digest) {
-        let mut known = lock(&self.known);
-        if known.first() == Some(agent) {
+    /// Records `agent` as the binary of the newest manifest.
+    pub(super) fn record(&self, agent: &Digest) {
+        let mut digests = lock(&self.digests);
+        if digests.first() == Some(agent) {
             return;
         }
-        known.retain(|other| other != agent);
-        known.insert(0, agent.clone());
-        known.truncate(KEPT);
-        let text: String = known.iter().flat_map(|agent| [agent.as_str(), "\n"]).collect();
-        if let Err(error) = write_whole(&self.path, text.as_bytes(), 0o644) {
-            tracing::warn!(error = chain(&error), "which agents others may ask for is not kept");
+        digests.retain(|other| other != agent);
+        digests.insert(0, agent.clone());
+        digests.truncate(MAX_VERSIONS);
+        let text: String = digests.iter().flat_map(|agent| [agent.as_str(), "\n"]).collect();
+        if let Err(error) = write_atomic(&self.path, text.as_bytes(), 0o644) {
+            tracing::warn!(error = chain(&error), "failed to save the list of downloadable agent binaries");
         }
     }
 
     pub(super) fn all(&self) -> Vec<Digest> {
-        lock(&self.known).clone()
+        lock(&self.digests).clone()
     }
 }
 
@@ -52,16 +52,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_is_given_for_a_while_after_the_next_has_come() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("agents");
-        let [a, b, c, d] = [b"a", b"b", b"c", b"d"].map(|program| Digest::of(program));
+    fn recent_agent_binaries_stay_downloadable_after_an_upgrade() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("agents");
+        let [a, b, c, d] = [b"a", b"b", b"c", b"d"].map(|binary| Digest::of(binary));
         for agent in [&a, &b, &a, &c] {
-            Agents::open(path.clone()).adopt(agent);
+            AgentBinaries::open(path.clone()).record(agent);
         }
-        let agents = Agents::open(path);
+        let agents = AgentBinaries::open(path);
         assert_eq!(agents.all(), [c.clone(), a.clone(), b]);
-        agents.adopt(&d);
+        agents.record(&d);
         assert_eq!(agents.all(), [d, c, a]);
     }
 }

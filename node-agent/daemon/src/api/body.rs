@@ -14,21 +14,24 @@ use serde::de::DeserializeOwned;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Context;
-use super::error::{Refused, Result};
+use super::error::{ErrorResponse, Result};
 
 /// Bytes read from a file at a time. Together with the TLS buffer, this bounds the memory of one download.
 const CHUNK: usize = 64 * 1024;
 
 /// Reads a body of at most `limit` bytes.
 pub(super) async fn read(ctx: &Context, body: Body, limit: usize) -> Result<Vec<u8>> {
-    let too_large = || Refused::new(StatusCode::PAYLOAD_TOO_LARGE, format!("more than {limit} bytes"));
+    let too_large = || {
+        ErrorResponse::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body exceeds {limit} bytes"))
+    };
     if body.size_hint().lower() > limit as u64 {
         return Err(too_large());
     }
     let all = async {
         let (mut chunks, mut all) = (body.into_data_stream(), Vec::new());
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|_| Refused::new(StatusCode::BAD_REQUEST, "the body broke off"))?;
+            let chunk = chunk
+                .map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "the request body is incomplete"))?;
             if all.len() + chunk.len() > limit {
                 return Err(too_large());
             }
@@ -36,7 +39,7 @@ pub(super) async fn read(ctx: &Context, body: Body, limit: usize) -> Result<Vec<
         }
         Ok(all)
     };
-    let late = |_| Refused::new(StatusCode::REQUEST_TIMEOUT, "the body did not come in time");
+    let late = |_| ErrorResponse::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body");
     tokio::time::timeout(ctx.limits.body, all).await.map_err(late)?
 }
 
@@ -46,7 +49,8 @@ pub(super) async fn json<T: DeserializeOwned>(ctx: &Context, body: Body, limit: 
 }
 
 pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
-    serde_json::from_slice(json).map_err(|error| Refused::new(StatusCode::BAD_REQUEST, error.to_string()))
+    serde_json::from_slice(json)
+        .map_err(|error| ErrorResponse::new(StatusCode::BAD_REQUEST, error.to_string()))
 }
 
 /// Streams `file`, and holds `permit` until the response ends. The reads block, but they are too small for a thread pool.

@@ -1,13 +1,13 @@
-//! Who calls: what the certificate of the connection says, and nothing that the caller says itself.
+//! Identifies the caller of a request, solely from the client certificate of the connection.
 
 use std::net::IpAddr;
 
 use axum::http::StatusCode;
 use castrum_model::names::{NodeName, Role};
-use castrum_model::trust::{INSTALLER_DNS, node_dns, role_dns};
+use castrum_model::trust::{CLI_DNS, node_dns, role_dns};
 use rustls_pki_types::{CertificateDer, ServerName};
 
-use super::error::{Refused, Result};
+use super::error::{ErrorResponse, Result};
 
 /// The other end of a connection. Its certificate, if it has one, was checked against the cluster's CA.
 #[derive(Debug, Clone)]
@@ -18,7 +18,7 @@ pub(super) struct Caller {
 
 impl Caller {
     pub(super) fn is_installer(&self) -> bool {
-        self.is(INSTALLER_DNS)
+        self.is(CLI_DNS)
     }
 
     pub(super) fn is_node(&self, node: &NodeName) -> bool {
@@ -29,14 +29,14 @@ impl Caller {
         self.is(&role_dns(role))
     }
 
-    /// A node of the cluster, whichever, or the installer.
+    /// Whether the caller is a node of the cluster or the CLI.
     pub(super) fn is_member(&self) -> bool {
         Role::ALL.into_iter().any(|role| self.has_role(role)) || self.is_installer()
     }
 
     /// Fails unless `allowed`. `who` describes the allowed callers in the error.
-    pub(super) fn require(&self, allowed: bool, who: &str) -> Result<()> {
-        if allowed { Ok(()) } else { Err(self.denied(who)) }
+    pub(super) fn require(&self, allowed: bool, allowed_callers: &str) -> Result<()> {
+        if allowed { Ok(()) } else { Err(self.denied(allowed_callers)) }
     }
 
     pub(super) fn require_node(&self, node: &NodeName) -> Result<()> {
@@ -44,10 +44,16 @@ impl Caller {
     }
 
     /// 401 for a caller without a certificate, otherwise 403.
-    pub(super) fn denied(&self, who: &str) -> Refused {
+    pub(super) fn denied(&self, allowed_callers: &str) -> ErrorResponse {
         match self.certificate {
-            None => Refused::new(StatusCode::UNAUTHORIZED, "a certificate of this cluster is needed"),
-            Some(_) => Refused::new(StatusCode::FORBIDDEN, format!("only {who} may ask this")),
+            None => ErrorResponse::new(
+                StatusCode::UNAUTHORIZED,
+                "a client certificate of this cluster is required",
+            ),
+            Some(_) => ErrorResponse::new(
+                StatusCode::FORBIDDEN,
+                format!("only {allowed_callers} may make this request"),
+            ),
         }
     }
 

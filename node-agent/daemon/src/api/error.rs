@@ -9,13 +9,13 @@ use castrum_model::wire::WireError;
 
 use crate::error::chain;
 
-pub(super) type Result<T> = std::result::Result<T, Refused>;
+pub(super) type Result<T> = std::result::Result<T, ErrorResponse>;
 
 /// The status code and the message of a failed request.
 #[derive(Debug)]
-pub(super) struct Refused(StatusCode, String);
+pub(super) struct ErrorResponse(StatusCode, String);
 
-impl Refused {
+impl ErrorResponse {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self(status, message.into())
     }
@@ -31,12 +31,12 @@ impl Refused {
 
     /// A failure of this agent, which is also logged.
     pub(super) fn internal(error: &dyn std::error::Error) -> Self {
-        tracing::error!(error = chain(error), "cannot answer");
+        tracing::error!(error = chain(error), "failed to handle a request");
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, chain(error))
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         (self.0, self.1).into_response()
     }
@@ -50,7 +50,7 @@ pub(super) async fn to_wire(response: Response) -> Response {
     }
     let text = to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
     let error = String::from_utf8_lossy(&text).into_owned();
-    tracing::debug!(status = status.as_u16(), error, "refused");
+    tracing::debug!(status = status.as_u16(), error, "rejected a request");
     let mut response = (status, Json(WireError { error })).into_response();
     if status == StatusCode::SERVICE_UNAVAILABLE {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));

@@ -16,34 +16,35 @@ use crate::client::{self, Call, Connection};
 use crate::clock::wall_clock;
 use crate::error::chain;
 
-/// Silence that is longer means that the node is in trouble.
+/// The longest time between two status reports. A longer gap indicates a problem with the node.
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// What changes within this time is said together.
-const TOGETHER: Duration = Duration::from_millis(50);
-const TIME: Duration = Duration::from_secs(3);
+/// Status changes within this window are combined into one report.
+const DEBOUNCE: Duration = Duration::from_millis(50);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Reports the node's status to the masters. It runs until it is dropped, or nobody can change the status any more.
+/// Reports the node's status to the masters until the future or the status sender is dropped.
 pub async fn report(ctx: Arc<Context>) {
     let mut status = ctx.status.clone();
     let mut connection = Connection::default();
     loop {
-        say(&ctx, &mut connection, &mut status).await;
-        let said = Instant::now();
-        if matches!(tokio::time::timeout_at(said + HEARTBEAT, status.changed()).await, Ok(Err(_))) {
+        send_status(&ctx, &mut connection, &mut status).await;
+        let sent_at = Instant::now();
+        if matches!(tokio::time::timeout_at(sent_at + HEARTBEAT, status.changed()).await, Ok(Err(_))) {
             return;
         }
-        tokio::time::sleep_until(said + TOGETHER).await;
+        tokio::time::sleep_until(sent_at + DEBOUNCE).await;
     }
 }
 
-/// Ends when the API of this node has answered a call of its own, as others make them. A master hears itself without that.
-pub async fn answers(ctx: &Context) {
+/// Waits until this node's API responds to a call over the network. A master's own heartbeat does not prove
+/// this, because it bypasses the API.
+pub async fn wait_until_serving(ctx: &Context) {
     let (mut connection, mut backoff) = (Connection::default(), Backoff::default());
     let path = format!("/v1/manifest/{}?after={}&wait=0", ctx.identity.node, u64::MAX);
     loop {
-        let call = Call::get(&path, TIME);
+        let call = Call::get(&path, CALL_TIMEOUT);
         let own = ctx.identity.address().map(|address| Peer { name: ctx.identity.node.clone(), address });
-        let heard = match own {
+        let result = match own {
             Ok(own) => connection
                 .call(&ctx.cluster.client, &own, call)
                 .await
@@ -51,48 +52,48 @@ pub async fn answers(ctx: &Context) {
                 .map_err(|error| chain(&error)),
             Err(error) => Err(chain(&error)),
         };
-        let Err(error) = heard else { return };
-        warn!(error, "this agent does not answer calls");
+        let Err(error) = result else { return };
+        warn!(error, "this agent's API is not responding");
         tokio::time::sleep(backoff.next()).await;
     }
 }
 
-/// The status with the time at which it is said: whoever hears it compares clocks by that.
-fn said_now(status: &mut watch::Receiver<NodeStatus>) -> NodeStatus {
+/// Returns the status stamped with the current time, which the receiver uses to detect clock skew.
+fn timestamped_status(status: &mut watch::Receiver<NodeStatus>) -> NodeStatus {
     NodeStatus { at: wall_clock(), ..status.borrow_and_update().clone() }
 }
 
-/// Until somebody has heard it. What changes meanwhile is in what is said next.
-async fn say(ctx: &Context, connection: &mut Connection, status: &mut watch::Receiver<NodeStatus>) {
+/// Sends the status, retrying until a master accepts it. Each attempt sends the latest status.
+async fn send_status(ctx: &Context, connection: &mut Connection, status: &mut watch::Receiver<NodeStatus>) {
     if let Some(relay) = &ctx.cluster.relay {
-        let own = said_now(status);
+        let own = timestamped_status(status);
         let text = serde_json::to_vec(&own).expect("a status is plain data");
-        let heard = relay.hear(&own, text.into(), ctx.identity.address().ok());
-        if let Err(error) = heard {
-            warn!(error = chain(&error), "the relay of this node does not take its status");
+        let result = relay.record_status(&own, text.into(), ctx.identity.address().ok());
+        if let Err(error) = result {
+            warn!(error = chain(&error), "the local relay rejected this node's status");
             return;
         }
-        ctx.heard.send_replace(own.sequence);
+        ctx.acknowledged.send_replace(own.sequence);
         return;
     }
     let mut backoff = Backoff::default();
-    let mut left = ctx.cluster.masters.all().len();
+    let mut untried = ctx.cluster.masters.all().len();
     loop {
-        let master = ctx.cluster.masters.any().await;
-        let said = said_now(status);
-        let call = Call::with_body(Method::PUT, "/v1/status", &said, TIME);
-        let answer = connection.call(&ctx.cluster.client, &master, call).await;
-        let heard = answer.and_then(|answer| client::check_status(master.name.as_str(), &answer));
-        let Err(error) = heard else {
-            ctx.heard.send_replace(said.sequence);
+        let master = ctx.cluster.masters.wait_for_master().await;
+        let current = timestamped_status(status);
+        let call = Call::with_body(Method::PUT, "/v1/status", &current, CALL_TIMEOUT);
+        let response = connection.call(&ctx.cluster.client, &master, call).await;
+        let result = response.and_then(|response| client::check_status(master.name.as_str(), &response));
+        let Err(error) = result else {
+            ctx.acknowledged.send_replace(current.sequence);
             return;
         };
-        warn!(master = %master.name, error = chain(&error), "cannot report the status");
-        ctx.cluster.masters.failed(&master);
-        left = left.saturating_sub(1);
-        if left == 0 {
+        warn!(master = %master.name, error = chain(&error), "failed to report the status");
+        ctx.cluster.masters.mark_failed(&master);
+        untried = untried.saturating_sub(1);
+        if untried == 0 {
             tokio::time::sleep(backoff.next()).await;
-            left = ctx.cluster.masters.all().len();
+            untried = ctx.cluster.masters.all().len();
         }
     }
 }

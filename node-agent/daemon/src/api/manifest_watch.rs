@@ -14,138 +14,142 @@ use crate::backoff::Backoff;
 use crate::client::{self, Call, Connection};
 use crate::error::chain;
 use crate::http::HttpError;
-use crate::relay::{Refusal, Relay};
+use crate::relay::{PublishError, Relay};
 
-const CAP: usize = 8 * 1024 * 1024;
-/// What a held-back answer may take on top of the time that it is held back for.
+const MAX_MANIFEST_BYTES: usize = 8 * 1024 * 1024;
+/// The time allowed for a long poll in addition to its wait.
 const SLACK: Duration = Duration::from_secs(5);
-/// After so many answers of nothing new another master is asked: this one may have missed something.
-const PATIENCE: u32 = 8;
-/// How often a master, which has its own relay, asks the others: one that was away while something was published is
-/// waited for until it has found out.
-const LOOK_AROUND: Duration = Duration::from_secs(15);
+/// After this many empty polls, the node switches masters in case the current one missed a manifest.
+const MAX_EMPTY_POLLS: u32 = 8;
+/// How often a master polls the other masters for manifests that were published while it was down. A rollout
+/// waits for the master until then.
+const PEER_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Puts each newer manifest of this node into `tx`, beginning after the one that is in it. It runs until it is dropped.
+/// Sends each manifest of this node that is newer than the current value of `tx`. Runs until it is dropped.
 pub async fn follow(ctx: Arc<Context>, tx: watch::Sender<Option<SignedManifest>>) {
     match &ctx.cluster.relay {
         Some(relay) => {
-            tokio::join!(follow_own(&ctx, relay, &tx), look_around(&ctx, relay, &tx));
+            tokio::join!(follow_local_relay(&ctx, relay, &tx), poll_other_masters(&ctx, relay, &tx));
         }
         None => follow_masters(&ctx, &tx).await,
     }
 }
 
-fn held(tx: &watch::Sender<Option<SignedManifest>>) -> u64 {
+fn current_generation(tx: &watch::Sender<Option<SignedManifest>>) -> u64 {
     tx.borrow().as_ref().map_or(0, |signed| signed.generation)
 }
 
-fn pass_on(tx: &watch::Sender<Option<SignedManifest>>, signed: SignedManifest) {
-    if signed.generation > held(tx) {
-        info!(generation = signed.generation, "a newer manifest came");
+fn send_if_newer(tx: &watch::Sender<Option<SignedManifest>>, signed: SignedManifest) {
+    if signed.generation > current_generation(tx) {
+        info!(generation = signed.generation, "received a newer manifest");
         tx.send_replace(Some(signed));
     }
 }
 
-/// A master is its own relay.
-async fn follow_own(ctx: &Context, relay: &Relay, tx: &watch::Sender<Option<SignedManifest>>) {
+/// On a master, follows the local relay.
+async fn follow_local_relay(ctx: &Context, relay: &Relay, tx: &watch::Sender<Option<SignedManifest>>) {
     let mut backoff = Backoff::default();
     loop {
-        match relay.newer(&ctx.identity.node, held(tx), ctx.limits.hold).await {
+        match relay.wait_for_manifest(&ctx.identity.node, current_generation(tx), ctx.limits.long_poll).await
+        {
             Some(Ok(signed)) => {
                 backoff.reset();
-                pass_on(tx, signed);
+                send_if_newer(tx, signed);
             }
             None => {}
             Some(Err(error)) => {
-                warn!(error = chain(&error), "cannot read the manifest that is relayed here");
+                warn!(error = chain(&error), "failed to read the manifest from the local relay");
                 tokio::time::sleep(backoff.next()).await;
             }
         }
     }
 }
 
-/// What was published while a master was away, the others have.
-async fn look_around(ctx: &Context, relay: &Relay, tx: &watch::Sender<Option<SignedManifest>>) {
+/// Polls the other masters for manifests that were published while this master was down.
+async fn poll_other_masters(ctx: &Context, relay: &Relay, tx: &watch::Sender<Option<SignedManifest>>) {
     let mut connection = Connection::default();
     let mut unstored: Option<SignedManifest> = None;
     loop {
-        unstored = unstored.filter(|signed| matches!(relay.publish(signed), Err(Refusal::Store(_))));
+        unstored = unstored.filter(|signed| matches!(relay.publish(signed), Err(PublishError::Store(_))));
         for master in ctx.cluster.masters.all() {
-            match ask(ctx, &mut connection, &master, held(tx), Duration::ZERO).await {
+            match poll_manifest(ctx, &mut connection, &master, current_generation(tx), Duration::ZERO).await {
                 Ok(Some(signed)) => match relay.publish(&signed) {
-                    Ok(()) => pass_on(tx, signed),
-                    // That is this node's own trouble. If it cannot write the manifest down either, its status says why.
-                    Err(error @ Refusal::Store(_)) => {
-                        warn!(error = chain(&error), "cannot relay the manifest of this node");
+                    Ok(()) => send_if_newer(tx, signed),
+                    // A storage failure is local, so the manifest is still used. If the node cannot save it
+                    // either, its status reports why.
+                    Err(error @ PublishError::Store(_)) => {
+                        warn!(error = chain(&error), "failed to store this node's manifest in the relay");
                         unstored = Some(signed.clone());
-                        pass_on(tx, signed);
+                        send_if_newer(tx, signed);
                     }
-                    Err(error) => warn!(master = %master.name, error = chain(&error), "got a wrong manifest"),
+                    Err(error) => {
+                        warn!(master = %master.name, error = chain(&error), "received an invalid manifest");
+                    }
                 },
                 Ok(None) => {}
                 Err(error) => {
-                    warn!(master = %master.name, error = chain(&error), "cannot ask for the manifest");
+                    warn!(master = %master.name, error = chain(&error), "failed to poll for the manifest");
                 }
             }
         }
         connection = Connection::default();
-        tokio::time::sleep(LOOK_AROUND).await;
+        tokio::time::sleep(PEER_POLL_INTERVAL).await;
     }
 }
 
 async fn follow_masters(ctx: &Context, tx: &watch::Sender<Option<SignedManifest>>) {
     let mut connection = Connection::default();
     let mut backoff = Backoff::default();
-    let mut nothing = 0;
+    let mut empty_polls = 0;
     loop {
-        let master = ctx.cluster.masters.any().await;
-        let asked = tokio::select! {
-            asked = ask(ctx, &mut connection, &master, held(tx), ctx.limits.hold) => asked,
-            // Somebody else of this agent found that it is dead.
-            () = ctx.cluster.masters.left(&master) => continue,
+        let master = ctx.cluster.masters.wait_for_master().await;
+        let result = tokio::select! {
+            result = poll_manifest(ctx, &mut connection, &master, current_generation(tx), ctx.limits.long_poll) => result,
+            // Another task of this agent marked the master as failed.
+            () = ctx.cluster.masters.wait_for_failover(&master) => continue,
         };
-        match asked {
+        match result {
             Ok(Some(signed)) => {
-                nothing = 0;
+                empty_polls = 0;
                 backoff.reset();
-                pass_on(tx, signed);
+                send_if_newer(tx, signed);
             }
             Ok(None) => {
-                nothing += 1;
+                empty_polls += 1;
                 backoff.reset();
-                if nothing % PATIENCE == 0 {
-                    ctx.cluster.masters.failed(&master);
+                if empty_polls % MAX_EMPTY_POLLS == 0 {
+                    ctx.cluster.masters.mark_failed(&master);
                 }
             }
             Err(error) => {
-                warn!(master = %master.name, error = chain(&error), "cannot ask for the manifest");
-                ctx.cluster.masters.failed(&master);
+                warn!(master = %master.name, error = chain(&error), "failed to poll for the manifest");
+                ctx.cluster.masters.mark_failed(&master);
                 tokio::time::sleep(backoff.next()).await;
             }
         }
     }
 }
 
-/// The manifest that is newer than `after`, if `master` has one within `hold`.
-async fn ask(
+/// Long-polls `master` for up to `wait` for a manifest with a generation above `after`.
+async fn poll_manifest(
     ctx: &Context,
     connection: &mut Connection,
     master: &Peer,
     after: u64,
-    hold: Duration,
+    wait: Duration,
 ) -> Result<Option<SignedManifest>, HttpError> {
-    let path = format!("/v1/manifest/{}?after={after}&wait={}", ctx.identity.node, hold.as_secs());
-    let call = Call::get(&path, hold + SLACK).limit(CAP);
-    let answer = connection.call(&ctx.cluster.client, master, call).await?;
+    let path = format!("/v1/manifest/{}?after={after}&wait={}", ctx.identity.node, wait.as_secs());
+    let call = Call::get(&path, wait + SLACK).limit(MAX_MANIFEST_BYTES);
+    let response = connection.call(&ctx.cluster.client, master, call).await?;
     let to = master.name.as_str();
-    if answer.status == 204 {
+    if response.status == 204 {
         return Ok(None);
     }
-    let signed: SignedManifest = client::parse_json(to, &answer)?;
-    let wrong = |error: String| HttpError::Status { to: to.to_owned(), status: answer.status, error };
-    let head = ctx.identity.vouch(&signed).map_err(|error| wrong(chain(&error)))?;
+    let signed: SignedManifest = client::parse_json(to, &response)?;
+    let wrong = |error: String| HttpError::Status { to: to.to_owned(), status: response.status, error };
+    let head = ctx.identity.verify_signature(&signed).map_err(|error| wrong(chain(&error)))?;
     if head.node != ctx.identity.node || signed.generation <= after {
-        return Err(wrong("a manifest that was not asked for".to_owned()));
+        return Err(wrong("the manifest is for another node or is not newer".to_owned()));
     }
     Ok(Some(signed))
 }

@@ -4,29 +4,29 @@ use std::time::Instant;
 
 /// A token bucket.
 #[derive(Debug)]
-pub(crate) struct Bucket {
+pub(crate) struct TokenBucket {
     size: f64,
-    a_second: f64,
-    left: f64,
-    at: Instant,
+    per_second: f64,
+    tokens: f64,
+    refilled_at: Instant,
 }
 
-impl Bucket {
-    /// A full bucket of `size` that is filled with `a_second`.
-    pub(crate) fn new(size: u32, a_second: u32, now: Instant) -> Self {
-        Self { size: size.into(), a_second: a_second.into(), left: size.into(), at: now }
+impl TokenBucket {
+    /// Creates a full bucket with `size` tokens, refilled at `per_second`.
+    pub(crate) fn new(size: u32, per_second: u32, now: Instant) -> Self {
+        Self { size: size.into(), per_second: per_second.into(), tokens: size.into(), refilled_at: now }
     }
 
-    /// Whether there was one left to take.
+    /// Takes a token. Returns `false` if the bucket is empty.
     pub(crate) fn take(&mut self, now: Instant) -> bool {
-        let gained = now.saturating_duration_since(self.at).as_secs_f64() * self.a_second;
-        self.left = (self.left + gained).min(self.size);
-        self.at = now;
-        let some = self.left >= 1.0;
-        if some {
-            self.left -= 1.0;
+        let gained = now.saturating_duration_since(self.refilled_at).as_secs_f64() * self.per_second;
+        self.tokens = (self.tokens + gained).min(self.size);
+        self.refilled_at = now;
+        let available = self.tokens >= 1.0;
+        if available {
+            self.tokens -= 1.0;
         }
-        some
+        available
     }
 }
 
@@ -37,9 +37,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_gives_no_more_than_it_gets() {
+    fn bucket_enforces_burst_size_and_refill_rate() {
         let start = Instant::now();
-        let mut bucket = Bucket::new(3, 2, start);
+        let mut bucket = TokenBucket::new(3, 2, start);
         let taken = (0..10).filter(|_| bucket.take(start)).count();
         assert_eq!(taken, 3);
         assert!(!bucket.take(start + Duration::from_millis(400)));

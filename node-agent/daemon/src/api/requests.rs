@@ -1,4 +1,5 @@
-//! Requests to other agents on behalf of a component: reading facts, and changing this node's availability or membership.
+//! Requests to other agents on behalf of a component: reading outputs, and changing this node's availability
+//! or membership.
 
 use std::time::Duration;
 
@@ -13,52 +14,61 @@ use super::Context;
 use crate::client::Call;
 use crate::http::HttpError;
 
-/// A master may have to try more than once.
-const TIME: Duration = Duration::from_secs(20);
-const FACT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a request to a master, which may have to retry its calls to the component.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why no master has set it.
+/// Why a request to the masters failed.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
-    /// There is no master to ask.
-    #[error("there is no master to ask")]
+pub enum MasterRequestError {
+    /// No master is known.
+    #[error("no master is known")]
     NoMaster,
-    /// No master has done so; this is what the last of them said.
-    #[error("no master has set it")]
+    /// The request failed on every master. Holds the last error.
+    #[error("the request failed on every master")]
     Refused(#[source] HttpError),
 }
 
-/// Asks for this node's availability in what `component` is for.
-pub(crate) async fn ask(
+/// Requests that a master set this node's availability in the cluster of `component`.
+pub(crate) async fn request_availability(
     ctx: &Context,
     component: &ComponentName,
-    want: Availability,
-) -> Result<(), AskError> {
-    put(ctx, &format!("/v1/availability/{component}/{}", ctx.identity.node), &want).await
+    availability: Availability,
+) -> Result<(), MasterRequestError> {
+    put(ctx, &format!("/v1/availability/{component}/{}", ctx.identity.node), &availability).await
 }
 
-/// Tells a master which member of what `component` is for this node is: earlier ones of its name are none any more.
-pub(crate) async fn supersede(ctx: &Context, component: &ComponentName, own: &str) -> Result<(), AskError> {
+/// Requests that a master remove all members with this node's name except the one with the ID `own`.
+pub(crate) async fn request_stale_member_removal(
+    ctx: &Context,
+    component: &ComponentName,
+    own: &str,
+) -> Result<(), MasterRequestError> {
     put(ctx, &format!("/v1/member/{component}/{}", ctx.identity.node), &own).await
 }
 
-async fn put(ctx: &Context, path: &str, body: &impl Serialize) -> Result<(), AskError> {
-    let mut refused = AskError::NoMaster;
+async fn put(ctx: &Context, path: &str, body: &impl Serialize) -> Result<(), MasterRequestError> {
+    let mut last_error = MasterRequestError::NoMaster;
     for master in ctx.cluster.masters.all() {
-        match ctx.cluster.client.call(&master, Call::with_body(Method::PUT, path, body, TIME)).await {
+        match ctx
+            .cluster
+            .client
+            .call(&master, Call::with_body(Method::PUT, path, body, REQUEST_TIMEOUT))
+            .await
+        {
             Ok(_) => return Ok(()),
-            Err(error) => refused = AskError::Refused(error),
+            Err(error) => last_error = MasterRequestError::Refused(error),
         }
     }
-    Err(refused)
+    Err(last_error)
 }
 
-/// Reads a fact of a component that runs on `peer`.
-pub async fn fetch_fact(
+/// Reads an output of a component that runs on `peer`.
+pub async fn fetch_output(
     ctx: &Context,
     peer: &Peer,
     component: &ComponentName,
     name: &str,
 ) -> Result<Value, HttpError> {
-    ctx.cluster.client.json(peer, Call::get(&format!("/v1/fact/{component}/{name}"), FACT_TIMEOUT)).await
+    ctx.cluster.client.json(peer, Call::get(&format!("/v1/output/{component}/{name}"), OUTPUT_TIMEOUT)).await
 }

@@ -15,17 +15,17 @@ use axum::response::{IntoResponse, NoContent, Response};
 use axum::routing::{get, post, put};
 use axum::{Extension, Json, Router};
 use bytes::Bytes;
-use castrum_model::availability::Left;
+use castrum_model::availability::DecommissionProgress;
 use castrum_model::manifest::{Peer, SignedManifest};
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::status::NodeStatus;
-use castrum_model::wire::{JoinAnswer, Probed, PublishAnswer};
+use castrum_model::wire::{JoinResponse, ProbeResponse, PublishResponse};
 use hyper::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::caller::Caller;
-use super::error::{Refused, Result};
+use super::error::{ErrorResponse, Result};
 use super::{Context, body};
 use crate::error::chain;
 use crate::identity::join::host_keys;
@@ -50,13 +50,13 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/self", get(async |State(ctx): Ctx| Json(ctx.status.borrow().clone())))
         .route("/v1/host-keys", get(async |State(ctx): Ctx| Json(host_keys(&ctx.identity.root))))
         .route_layer(map_request(async |Extension(caller): Extension<Caller>, request: Request| {
-            caller.require(caller.is_installer(), "the installer").map(|()| request)
+            caller.require(caller.is_installer(), "the Castrum CLI").map(|()| request)
         }));
     let members = Router::new()
         .route("/v1/status", put(status))
         .route("/v1/nodes", get(nodes))
         .route("/v1/holders/{digest}", get(holders))
-        .route("/v1/fact/{component}/{name}", get(fact))
+        .route("/v1/output/{component}/{name}", get(output))
         .route("/v1/probe", post(probe))
         .route_layer(map_request(async |Extension(caller): Extension<Caller>, request: Request| {
             caller.require(caller.is_member(), MEMBER).map(|()| request)
@@ -66,9 +66,9 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/blob/{digest}", get(blob))
         .route("/v1/manifest/{node}", get(manifest))
         .route("/v1/availability/{component}/{node}", put(availability))
-        .route("/v1/member/{component}/{node}", put(supersede));
+        .route("/v1/member/{component}/{node}", put(remove_stale_members));
     let anonymous = Router::new().route("/v1/join", post(join));
-    let unknown = async || Refused::not_found("there is no such call");
+    let unknown = async || ErrorResponse::not_found("unknown API endpoint");
     let all = installer.merge(members).merge(per_resource).merge(anonymous);
     all.fallback(unknown).method_not_allowed_fallback(unknown).with_state(ctx)
 }
@@ -85,29 +85,29 @@ struct LongPoll {
 
 impl LongPoll {
     fn timeout(&self, ctx: &Context) -> Duration {
-        self.wait.map_or(Duration::MAX, Duration::from_secs).min(ctx.limits.hold)
+        self.wait.map_or(Duration::MAX, Duration::from_secs).min(ctx.limits.long_poll)
     }
 }
 
 fn relay(ctx: &Context) -> Result<&Relay> {
-    ctx.cluster.relay.as_ref().ok_or_else(|| Refused::not_found("this node is not a master"))
+    ctx.cluster.relay.as_ref().ok_or_else(|| ErrorResponse::not_found("this node is not a master"))
 }
 
 async fn watch(State(ctx): Ctx, Query(poll): Query<LongPoll>) -> Result<impl IntoResponse> {
     let json = relay(&ctx)?.watch(poll.after, poll.timeout(&ctx)).await;
-    Ok(([(CONTENT_TYPE, "application/json")], json.map_err(|error| Refused::internal(&error))?))
+    Ok(([(CONTENT_TYPE, "application/json")], json.map_err(|error| ErrorResponse::internal(&error))?))
 }
 
-async fn publish(State(ctx): Ctx, body: Body) -> Result<Json<PublishAnswer>> {
+async fn publish(State(ctx): Ctx, body: Body) -> Result<Json<PublishResponse>> {
     let relay = relay(&ctx)?;
     let manifests: Vec<SignedManifest> = body::json(&ctx, body, ctx.limits.installer_body).await?;
-    let mut answer = PublishAnswer::default();
+    let mut response = PublishResponse::default();
     for signed in manifests {
         if let Err(error) = relay.publish(&signed) {
-            answer.refused.insert(signed.node, chain(&error));
+            response.refused.insert(signed.node, chain(&error));
         }
     }
-    Ok(Json(answer))
+    Ok(Json(response))
 }
 
 async fn decide_joins(State(ctx): Ctx, body: Body) -> Result<NoContent> {
@@ -115,10 +115,14 @@ async fn decide_joins(State(ctx): Ctx, body: Body) -> Result<NoContent> {
     Ok(NoContent)
 }
 
-async fn decommission(State(ctx): Ctx, Path(node): Path<NodeName>, body: Body) -> Result<Json<Left>> {
+async fn decommission(
+    State(ctx): Ctx,
+    Path(node): Path<NodeName>,
+    body: Body,
+) -> Result<Json<DecommissionProgress>> {
     relay(&ctx)?;
     let leave = body::json(&ctx, body, SMALL_BODY).await?;
-    ctx.peers.see_off(node, leave).await.map(Json).map_err(Refused::unavailable)
+    ctx.peers.decommission(node, leave).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
 async fn status(State(ctx): Ctx, Extension(caller): Extension<Caller>, body: Body) -> Result<NoContent> {
@@ -127,11 +131,11 @@ async fn status(State(ctx): Ctx, Extension(caller): Extension<Caller>, body: Bod
     let status: NodeStatus = body::parse(&json)?;
     caller.require_node(&status.node)?;
     if status.cluster != ctx.identity.cluster {
-        return Err(Refused::new(StatusCode::CONFLICT, "this is another cluster"));
+        return Err(ErrorResponse::new(StatusCode::CONFLICT, "the status is from another cluster"));
     }
     // The relay keeps the JSON, so copy it into a buffer without spare capacity.
-    let stored = relay.hear(&status, Bytes::copy_from_slice(&json), Some(caller.from));
-    stored.map(|()| NoContent).map_err(|stale| Refused::new(StatusCode::CONFLICT, stale.to_string()))
+    let stored = relay.record_status(&status, Bytes::copy_from_slice(&json), Some(caller.from));
+    stored.map(|()| NoContent).map_err(|stale| ErrorResponse::new(StatusCode::CONFLICT, stale.to_string()))
 }
 
 async fn nodes(State(ctx): Ctx) -> Result<Json<Vec<Peer>>> {
@@ -142,28 +146,40 @@ async fn holders(State(ctx): Ctx, Path(digest): Path<Digest>) -> Result<Json<Vec
     Ok(Json(relay(&ctx)?.holders(&digest)))
 }
 
-async fn fact(
+async fn output(
     State(ctx): Ctx,
     Extension(caller): Extension<Caller>,
     Path((component, name)): Path<(ComponentName, String)>,
 ) -> Result<Json<Value>> {
     let roles = ctx.peers.roles(&component, &name);
-    let roles = roles.ok_or_else(|| Refused::not_found("there is no such fact here"))?;
-    caller.require(roles.into_iter().any(|role| caller.has_role(role)), "a node of the fact's roles")?;
-    ctx.peers.read(component, name).await.map(Json).map_err(Refused::unavailable)
+    let roles = roles.ok_or_else(|| ErrorResponse::not_found("this node has no such output"))?;
+    caller.require(
+        roles.into_iter().any(|role| caller.has_role(role)),
+        "a node with a role that the output allows",
+    )?;
+    ctx.peers.read(component, name).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
 /// Tests ports of the caller. Only the source address of the connection is contacted.
-async fn probe(State(ctx): Ctx, Extension(caller): Extension<Caller>, body: Body) -> Result<Json<Probed>> {
+async fn probe(
+    State(ctx): Ctx,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> Result<Json<ProbeResponse>> {
     let role = Role::ALL.into_iter().find(|role| caller.has_role(*role));
     let role = role.ok_or_else(|| caller.denied(MEMBER))?;
     let probe = body::json(&ctx, body, ctx.limits.join_body).await?;
-    let _permit = ctx.probes.acquire().await.map_err(|_| Refused::unavailable("this agent ends"))?;
-    let (preflight, bare) =
-        ctx.preflight().ok_or_else(|| Refused::unavailable("nothing is asked for of this machine yet"))?;
+    let _permit =
+        ctx.probes.acquire().await.map_err(|_| ErrorResponse::unavailable("this agent is shutting down"))?;
+    let (preflight, bare) = ctx
+        .preflight()
+        .ok_or_else(|| ErrorResponse::unavailable("this node has no preflight requirements yet"))?;
     // Once components are installed, they own their ports.
     let listeners = bare.then_some(&ctx.listeners);
-    Ok(Json(peers::answer(&preflight.demands, listeners, ctx.identity.role, caller.from, role, probe).await))
+    Ok(Json(
+        peers::handle_probe(&preflight.requirements, listeners, ctx.identity.role, caller.from, role, probe)
+            .await,
+    ))
 }
 
 async fn blob(
@@ -171,21 +187,20 @@ async fn blob(
     Extension(caller): Extension<Caller>,
     Path(digest): Path<Digest>,
 ) -> Result<Response> {
-    caller.require(caller.is_member() || ctx.agents().contains(&digest), MEMBER)?;
-    // A snapshot holds a store's data in the clear.
+    caller.require(caller.is_member() || ctx.agent_binaries().contains(&digest), MEMBER)?;
+    // A snapshot contains a store's data unencrypted.
     if let Some(readers) = ctx.cluster.relay.as_ref().and_then(|relay| relay.snapshot_readers(&digest)) {
         let privileged = caller.is_installer() || caller.has_role(Role::Master);
         let allowed = privileged || readers.iter().any(|node| caller.is_node(node));
         caller.require(allowed, "a master or a node that restores this snapshot")?;
     }
-    let slots = if caller.is_member() { &ctx.blobs } else { &ctx.strangers_blobs };
+    let slots = if caller.is_member() { &ctx.blobs } else { &ctx.anonymous_blobs };
     let permit = Arc::clone(slots).try_acquire_owned();
-    let permit =
-        permit.map_err(|_| Refused::unavailable("giving as many blobs as can be given at a time"))?;
-    let response = File::open(ctx.depot.path(&digest)).and_then(|file| body::stream(file, permit));
+    let permit = permit.map_err(|_| ErrorResponse::unavailable("too many concurrent blob downloads"))?;
+    let response = File::open(ctx.artifact_store.path(&digest)).and_then(|file| body::stream(file, permit));
     response.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => Refused::not_found("this node does not have it"),
-        _ => Refused::internal(&error),
+        io::ErrorKind::NotFound => ErrorResponse::not_found("this node does not have the blob"),
+        _ => ErrorResponse::internal(&error),
     })
 }
 
@@ -196,8 +211,8 @@ async fn manifest(
     Query(poll): Query<LongPoll>,
 ) -> Result<Response> {
     caller.require(caller.is_node(&node) || caller.is_installer(), node.as_str())?;
-    Ok(match relay(&ctx)?.newer(&node, poll.after, poll.timeout(&ctx)).await {
-        Some(signed) => Json(signed.map_err(|error| Refused::internal(&error))?).into_response(),
+    Ok(match relay(&ctx)?.wait_for_manifest(&node, poll.after, poll.timeout(&ctx)).await {
+        Some(signed) => Json(signed.map_err(|error| ErrorResponse::internal(&error))?).into_response(),
         None => NoContent.into_response(),
     })
 }
@@ -210,12 +225,16 @@ async fn availability(
 ) -> Result<NoContent> {
     caller.require_node(&node)?;
     relay(&ctx)?;
-    let want = body::json(&ctx, body, SMALL_BODY).await?;
-    ctx.peers.set_availability(component, node, want).await.map(|()| NoContent).map_err(Refused::unavailable)
+    let desired = body::json(&ctx, body, SMALL_BODY).await?;
+    ctx.peers
+        .set_availability(component, node, desired)
+        .await
+        .map(|()| NoContent)
+        .map_err(ErrorResponse::unavailable)
 }
 
 /// Removes the members that have the caller's node name, except for the one whose id is in the body.
-async fn supersede(
+async fn remove_stale_members(
     State(ctx): Ctx,
     Extension(caller): Extension<Caller>,
     Path((component, node)): Path<(ComponentName, NodeName)>,
@@ -224,15 +243,23 @@ async fn supersede(
     caller.require_node(&node)?;
     relay(&ctx)?;
     let member = body::json(&ctx, body, SMALL_BODY).await?;
-    ctx.peers.supersede(component, node, member).await.map(|()| NoContent).map_err(Refused::unavailable)
+    ctx.peers
+        .remove_stale_members(component, node, member)
+        .await
+        .map(|()| NoContent)
+        .map_err(ErrorResponse::unavailable)
 }
 
-async fn join(State(ctx): Ctx, Extension(caller): Extension<Caller>, body: Body) -> Result<Json<JoinAnswer>> {
+async fn join(
+    State(ctx): Ctx,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> Result<Json<JoinResponse>> {
     let relay = relay(&ctx)?;
     if !lock(&ctx.joins).take(Instant::now()) {
-        return Err(Refused::new(StatusCode::TOO_MANY_REQUESTS, "too many join requests at a time"));
+        return Err(ErrorResponse::new(StatusCode::TOO_MANY_REQUESTS, "too many join requests"));
     }
     let request = body::json(&ctx, body, ctx.limits.join_body).await?;
-    let answer = relay.join(request, caller.from, ctx.limits.hold).await;
-    answer.map(Json).map_err(|full| Refused::new(StatusCode::TOO_MANY_REQUESTS, full.to_string()))
+    let answer = relay.join(request, caller.from, ctx.limits.long_poll).await;
+    answer.map(Json).map_err(|full| ErrorResponse::new(StatusCode::TOO_MANY_REQUESTS, full.to_string()))
 }

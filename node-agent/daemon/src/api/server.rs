@@ -1,5 +1,6 @@
-//! Connections: TLS, deadlines and how many there may be. A caller that has not shown a certificate yet counts among the
-//! strangers, of whom few are let in from one address, so that they cannot keep the members out.
+//! Accepts connections and applies TLS, timeouts and connection limits. A connection counts as anonymous
+//! until it presents a certificate. Anonymous connections are limited separately and per address, so that
+//! they cannot lock out members.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,16 +27,19 @@ use super::{Context, routes};
 use crate::error::chain;
 use crate::sync::lock;
 
-/// Buffers of one connection; with [`Context`]'s limits it bounds the memory of all.
+/// The buffer size of one connection. With the connection limits, it bounds the total memory.
 const BUFFER: usize = 64 * 1024;
 const HEADERS: usize = 32;
-/// What to wait when the system has no more sockets for us.
-const NO_SOCKETS: Duration = Duration::from_millis(100);
+/// The delay after a failed `accept`, usually because file descriptors ran out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Serves the API on `listener`. It runs until it is dropped, and then ends all connections.
+/// Serves the API on `listener`. Dropping the future closes all connections.
 pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
-    let members = Arc::new(Semaphore::new(ctx.limits.members));
-    let strangers = Arc::new(Strangers::new(ctx.limits.strangers, ctx.limits.strangers_an_address));
+    let members = Arc::new(Semaphore::new(ctx.limits.member_connections));
+    let anonymous = Arc::new(AnonymousConnections::new(
+        ctx.limits.anonymous_connections,
+        ctx.limits.anonymous_connections_per_address,
+    ));
     let router = routes::router(Arc::clone(&ctx));
     let mut connections = JoinSet::new();
     loop {
@@ -45,24 +49,24 @@ pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
         };
         match accepted {
             Ok((stream, from)) => {
-                // A socket for both families tells the old kind in the form of the new one.
+                // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
                 let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-                let Some(place) = Strangers::enter(&strangers, from.ip()) else {
-                    debug!(%from, "too many strangers");
+                let Some(slot) = AnonymousConnections::try_acquire(&anonymous, from.ip()) else {
+                    debug!(%from, "too many unauthenticated connections");
                     continue;
                 };
                 connections.spawn(serve_one(
                     Arc::clone(&ctx),
                     router.clone(),
                     Arc::clone(&members),
-                    place,
+                    slot,
                     stream,
                     from,
                 ));
             }
             Err(error) => {
-                warn!(error = chain(&error), "cannot take a connection");
-                tokio::time::sleep(NO_SOCKETS).await;
+                warn!(error = chain(&error), "failed to accept a connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -72,31 +76,31 @@ async fn serve_one(
     ctx: Arc<Context>,
     router: Router,
     members: Arc<Semaphore>,
-    place: Place,
+    slot: ConnectionSlot,
     stream: TcpStream,
     from: SocketAddr,
 ) {
-    // Long polls are answered in one small piece, which must not wait for another.
+    // Disable Nagle's algorithm, which would delay the small responses of long polls.
     drop(stream.set_nodelay(true));
-    // Who takes nothing of an answer for so long gives its place to others.
-    let unread = u32::try_from(ctx.limits.unread.as_millis()).unwrap_or(u32::MAX);
-    let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, unread);
+    // Disconnect clients that stop reading, to free their slot.
+    let stall_millis = u32::try_from(ctx.limits.stall_timeout.as_millis()).unwrap_or(u32::MAX);
+    let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, stall_millis);
     let limited = |session: &mut rustls::ServerConnection| session.set_buffer_limit(Some(BUFFER));
     let handshake = TlsAcceptor::from(Arc::clone(&ctx.tls.server)).accept_with(stream, limited);
     let stream = match tokio::time::timeout(ctx.limits.handshake, handshake).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return debug!(%from, error = chain(&error), "no TLS"),
-        Err(_) => return debug!(%from, "the TLS handshake did not end in time"),
+        Ok(Err(error)) => return debug!(%from, error = chain(&error), "the TLS handshake failed"),
+        Err(_) => return debug!(%from, "the TLS handshake timed out"),
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first().cloned());
     let caller = Caller {
         from: from.ip(),
         certificate: certificate.map(rustls_pki_types::CertificateDer::into_owned),
     };
-    let mut place = Some(place);
+    let mut slot = Some(slot);
     let _member = if caller.certificate.is_some() {
         let Ok(permit) = members.try_acquire() else { return warn!(%from, "too many connections") };
-        place = None;
+        slot = None;
         Some(permit)
     } else {
         None
@@ -110,56 +114,56 @@ async fn serve_one(
     });
     let ended = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(ctx.limits.head)
+        .header_read_timeout(ctx.limits.header_timeout)
         .max_buf_size(BUFFER)
         .max_headers(HEADERS)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = ended {
-        debug!(%from, error = chain(&error), "a connection broke");
+        debug!(%from, error = chain(&error), "a connection failed");
     }
-    drop(place);
+    drop(slot);
 }
 
-/// Callers without a certificate, counted by address.
+/// Counts unauthenticated connections, in total and per address.
 #[derive(Debug)]
-struct Strangers {
-    most: usize,
-    most_an_address: usize,
+struct AnonymousConnections {
+    max_total: usize,
+    max_per_address: usize,
     counts: Mutex<(usize, BTreeMap<IpAddr, usize>)>,
 }
 
-impl Strangers {
-    fn new(most: usize, most_an_address: usize) -> Self {
-        Self { most, most_an_address, counts: Mutex::default() }
+impl AnonymousConnections {
+    fn new(max_total: usize, max_per_address: usize) -> Self {
+        Self { max_total, max_per_address, counts: Mutex::default() }
     }
 
-    fn enter(this: &Arc<Self>, from: IpAddr) -> Option<Place> {
+    fn try_acquire(this: &Arc<Self>, from: IpAddr) -> Option<ConnectionSlot> {
         let mut counts = lock(&this.counts);
-        let here = counts.1.get(&from).copied().unwrap_or_default();
-        if counts.0 >= this.most || here >= this.most_an_address {
+        let count = counts.1.get(&from).copied().unwrap_or_default();
+        if counts.0 >= this.max_total || count >= this.max_per_address {
             return None;
         }
         counts.0 += 1;
-        counts.1.insert(from, here + 1);
-        Some(Place { of: Arc::clone(this), from })
+        counts.1.insert(from, count + 1);
+        Some(ConnectionSlot { owner: Arc::clone(this), from })
     }
 }
 
-/// A stranger's place, given back when dropped.
+/// The slot of one unauthenticated connection, released on drop.
 #[derive(Debug)]
-struct Place {
-    of: Arc<Strangers>,
+struct ConnectionSlot {
+    owner: Arc<AnonymousConnections>,
     from: IpAddr,
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut counts = lock(&self.of.counts);
+        let mut counts = lock(&self.owner.counts);
         counts.0 -= 1;
-        if let Some(here) = counts.1.get_mut(&self.from) {
-            *here -= 1;
-            if *here == 0 {
+        if let Some(count) = counts.1.get_mut(&self.from) {
+            *count -= 1;
+            if *count == 0 {
                 counts.1.remove(&self.from);
             }
         }
@@ -171,19 +175,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_cannot_take_all_places() {
-        let strangers = Arc::new(Strangers::new(3, 2));
+    fn one_address_cannot_take_all_connection_slots() {
+        let anonymous = Arc::new(AnonymousConnections::new(3, 2));
         let (one, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        let first = Strangers::enter(&strangers, one);
-        let second = Strangers::enter(&strangers, one);
+        let first = AnonymousConnections::try_acquire(&anonymous, one);
+        let second = AnonymousConnections::try_acquire(&anonymous, one);
         assert!(first.is_some() && second.is_some());
-        assert!(Strangers::enter(&strangers, one).is_none());
-        let third = Strangers::enter(&strangers, other);
+        assert!(AnonymousConnections::try_acquire(&anonymous, one).is_none());
+        let third = AnonymousConnections::try_acquire(&anonymous, other);
         assert!(third.is_some());
-        assert!(Strangers::enter(&strangers, other).is_none(), "three in all");
+        assert!(AnonymousConnections::try_acquire(&anonymous, other).is_none(), "the total limit is three");
         drop(first);
-        assert!(Strangers::enter(&strangers, other).is_some());
+        assert!(AnonymousConnections::try_acquire(&anonymous, other).is_some());
         drop((second, third));
-        assert!(strangers.counts.lock().unwrap().1.is_empty());
+        assert!(anonymous.counts.lock().unwrap().1.is_empty());
     }
 }

@@ -12,142 +12,150 @@ use hyper::body::{Body as _, Incoming};
 use hyper::{Method, Response};
 use tracing::warn;
 
-use super::{BlobWriter, Depot, DepotError};
+use super::{ArtifactStore, ArtifactStoreError, BlobWriter};
 use crate::backoff::Backoff;
 use crate::cluster::Cluster;
 use crate::error::chain;
-use crate::http::{HttpError, Link, within};
+use crate::http::{HttpConnection, HttpError, with_timeout};
 
-/// How long the head of an answer, or a pause between bytes, may take.
-const PAUSE: Duration = Duration::from_secs(10);
-/// After this time a source must have given [`SLOWEST`] on average, or the next one is asked.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Bytes a second.
-const SLOWEST: u64 = 16 * 1024;
-/// How often all sources are asked while one of them only said that it is busy.
+/// The timeout for the response headers and for each chunk of the body.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this time, a source that averages less than `MIN_BYTES_PER_SECOND` is abandoned for the next one.
+const SLOW_SOURCE_GRACE: Duration = Duration::from_secs(30);
+/// The slowest acceptable download rate.
+const MIN_BYTES_PER_SECOND: u64 = 16 * 1024;
+/// How many times all sources are tried while at least one reports that it is busy.
 const ROUNDS: u32 = 8;
 
-/// Why a blob did not come.
+/// Why downloading a blob failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// Nobody gave it.
-    #[error("nobody gave {digest}; asked: {tried}")]
-    Nowhere {
+    /// No source provided the blob.
+    #[error("failed to download {digest} from any node; tried: {tried}")]
+    NoSource {
         /// The blob.
         digest: Digest,
-        /// Who was asked, and what each one said.
+        /// The sources that were tried, each with its error.
         tried: String,
     },
-    /// It came and could not be stored here.
-    #[error("store {digest}")]
+    /// The blob could not be stored on this node.
+    #[error("failed to store {digest}")]
     Store {
         /// The blob.
         digest: Digest,
-        /// What went wrong.
-        source: DepotError,
+        /// The underlying error.
+        source: ArtifactStoreError,
     },
-    /// The agent is ending.
-    #[error("fetching {digest} was given up")]
+    /// The agent is shutting down.
+    #[error("the download of {digest} was cancelled")]
     Stopped {
         /// The blob.
         digest: Digest,
     },
 }
 
-/// What one source did.
+/// The result of downloading from one source.
 enum Outcome {
     Stored,
     Busy,
     Failed(String),
 }
 
-/// What was tried in a round.
+/// The failures of one pass over all sources.
 #[derive(Default)]
-struct Tried {
-    said: Vec<String>,
+struct Attempts {
+    errors: Vec<String>,
     busy: bool,
 }
 
-pub(super) async fn fetch(depot: &Depot, blob: &Blob) -> Result<PathBuf, FetchError> {
+pub(super) async fn fetch(store: &ArtifactStore, blob: &Blob) -> Result<PathBuf, FetchError> {
     let stopped = || FetchError::Stopped { digest: blob.digest.clone() };
-    let _turn = depot.gate.acquire().await.map_err(|_| stopped())?;
-    let Some(cluster) = &depot.cluster else { return Err(stopped()) };
+    let _permit = store.fetch_permits.acquire().await.map_err(|_| stopped())?;
+    let Some(cluster) = &store.cluster else { return Err(stopped()) };
     let mut backoff = Backoff::default();
-    let mut tried = Tried::default();
+    let mut tried = Attempts::default();
     for _ in 0..ROUNDS {
-        tried = Tried::default();
-        if from_any(depot, cluster, &cluster.masters.all(), blob, &mut tried).await?
-            || from_any(depot, cluster, &cluster.holders(&blob.digest).await, blob, &mut tried).await?
+        tried = Attempts::default();
+        if fetch_from_any(store, cluster, &cluster.masters.all(), blob, &mut tried).await?
+            || fetch_from_any(store, cluster, &cluster.holders(&blob.digest).await, blob, &mut tried).await?
         {
-            return Ok(depot.path(&blob.digest));
+            return Ok(store.path(&blob.digest));
         }
         if !tried.busy {
             break;
         }
         tokio::time::sleep(backoff.next()).await;
     }
-    let said = if tried.said.is_empty() { "nobody is known".to_owned() } else { tried.said.join("; ") };
-    Err(FetchError::Nowhere { digest: blob.digest.clone(), tried: said })
+    let errors =
+        if tried.errors.is_empty() { "no known sources".to_owned() } else { tried.errors.join("; ") };
+    Err(FetchError::NoSource { digest: blob.digest.clone(), tried: errors })
 }
 
-/// Whether one of the sources gave it.
-async fn from_any(
-    depot: &Depot,
+/// Tries each source in turn, and returns whether one provided the blob.
+async fn fetch_from_any(
+    store: &ArtifactStore,
     cluster: &Cluster,
     sources: &[Peer],
     blob: &Blob,
-    tried: &mut Tried,
+    tried: &mut Attempts,
 ) -> Result<bool, FetchError> {
     for source in sources {
-        match from(depot, cluster, source, blob).await? {
+        match fetch_from(store, cluster, source, blob).await? {
             Outcome::Stored => return Ok(true),
             Outcome::Busy => {
                 tried.busy = true;
-                tried.said.push(format!("{}: busy", source.name));
+                tried.errors.push(format!("{}: busy", source.name));
             }
-            Outcome::Failed(why) => {
-                warn!(source = %source.name, digest = blob.digest.short(), why, "did not give a blob");
-                tried.said.push(format!("{}: {why}", source.name));
+            Outcome::Failed(reason) => {
+                warn!(source = %source.name, digest = blob.digest.short(), reason, "failed to download a blob");
+                tried.errors.push(format!("{}: {reason}", source.name));
             }
         }
     }
     Ok(false)
 }
 
-/// Fetches from one source. An error means that it is not the source's fault.
-async fn from(depot: &Depot, cluster: &Cluster, source: &Peer, blob: &Blob) -> Result<Outcome, FetchError> {
-    let (mut link, answer) = match open(cluster, source, &blob.digest).await {
+/// Downloads from one source. Returns an error only for local failures.
+async fn fetch_from(
+    store: &ArtifactStore,
+    cluster: &Cluster,
+    source: &Peer,
+    blob: &Blob,
+) -> Result<Outcome, FetchError> {
+    let (mut link, response) = match open(cluster, source, &blob.digest).await {
         Ok(opened) => opened,
         Err(error) => return Ok(Outcome::Failed(chain(&error))),
     };
-    match answer.status().as_u16() {
+    match response.status().as_u16() {
         200 => {}
         503 => return Ok(Outcome::Busy),
-        404 => return Ok(Outcome::Failed("does not have it".to_owned())),
-        other => return Ok(Outcome::Failed(format!("answered {other}"))),
+        404 => return Ok(Outcome::Failed("blob not found".to_owned())),
+        other => return Ok(Outcome::Failed(format!("returned status {other}"))),
     }
-    if answer.body().size_hint().exact().is_some_and(|size| size != blob.size) {
-        return Ok(Outcome::Failed("offers another number of bytes".to_owned()));
+    if response.body().size_hint().exact().is_some_and(|size| size != blob.size) {
+        return Ok(Outcome::Failed("the blob has the wrong size".to_owned()));
     }
     let failed = |source| FetchError::Store { digest: blob.digest.clone(), source };
-    let writer = depot.take_in(&blob.digest, Some(blob.size)).map_err(failed)?;
-    let writer = match receive(&mut link, answer.into_body(), writer).await {
+    let writer = store.writer(&blob.digest, Some(blob.size)).map_err(failed)?;
+    let writer = match receive(&mut link, response.into_body(), writer).await {
         Ok(writer) => writer,
-        Err(Broken::Source(why)) => return Ok(Outcome::Failed(why)),
-        Err(Broken::Store(error)) => return settle(error, &blob.digest),
+        Err(TransferError::Source(reason)) => return Ok(Outcome::Failed(reason)),
+        Err(TransferError::Store(error)) => return classify_error(error, &blob.digest),
     };
-    // Syncing a large file takes long, and everything else on this thread would wait.
-    match crate::sync::apart(move || writer.finish()).await {
+    // Syncing a large file is slow and would block the runtime's thread.
+    match crate::sync::run_blocking(move || writer.finish()).await {
         Some(Ok(_)) => Ok(Outcome::Stored),
-        Some(Err(error)) => settle(error, &blob.digest),
+        Some(Err(error)) => classify_error(error, &blob.digest),
         None => Err(FetchError::Stopped { digest: blob.digest.clone() }),
     }
 }
 
-/// Wrong bytes are the source's fault, a full disk is ours.
-fn settle(error: DepotError, digest: &Digest) -> Result<Outcome, FetchError> {
+/// Blames wrong data on the source, and returns any other failure, such as a full disk, as a local error.
+fn classify_error(error: ArtifactStoreError, digest: &Digest) -> Result<Outcome, FetchError> {
     match error {
-        DepotError::Digest { .. } | DepotError::Size { .. } => Ok(Outcome::Failed(error.to_string())),
+        ArtifactStoreError::Digest { .. } | ArtifactStoreError::Size { .. } => {
+            Ok(Outcome::Failed(error.to_string()))
+        }
         source => Err(FetchError::Store { digest: digest.clone(), source }),
     }
 }
@@ -156,33 +164,37 @@ async fn open(
     cluster: &Cluster,
     source: &Peer,
     digest: &Digest,
-) -> Result<(Link, Response<Incoming>), HttpError> {
+) -> Result<(HttpConnection, Response<Incoming>), HttpError> {
     let endpoint = cluster.client.endpoint(source)?;
-    let mut link = Link::open(&endpoint).await?;
+    let mut link = HttpConnection::open(&endpoint).await?;
     let path = format!("/v1/blob/{digest}");
-    let answer = within(PAUSE, endpoint.name(), link.send(Method::GET, &path, None)).await?;
-    Ok((link, answer))
+    let response = with_timeout(READ_TIMEOUT, endpoint.name(), link.send(Method::GET, &path, None)).await?;
+    Ok((link, response))
 }
 
-enum Broken {
+enum TransferError {
     Source(String),
-    Store(DepotError),
+    Store(ArtifactStoreError),
 }
 
-async fn receive(link: &mut Link, mut body: Incoming, mut writer: BlobWriter) -> Result<BlobWriter, Broken> {
-    let begun = Instant::now();
+async fn receive(
+    link: &mut HttpConnection,
+    mut body: Incoming,
+    mut writer: BlobWriter,
+) -> Result<BlobWriter, TransferError> {
+    let start = Instant::now();
     loop {
-        let frame = tokio::time::timeout(PAUSE, body.frame()).await;
-        let Some(frame) = frame.map_err(|_| Broken::Source("stopped giving bytes".to_owned()))? else {
+        let frame = tokio::time::timeout(READ_TIMEOUT, body.frame()).await;
+        let Some(frame) = frame.map_err(|_| TransferError::Source("the transfer stalled".to_owned()))? else {
             return Ok(writer);
         };
-        let frame = frame.map_err(|error| Broken::Source(chain(&link.broke(error))))?;
+        let frame = frame.map_err(|error| TransferError::Source(chain(&link.connection_error(error))))?;
         if let Some(data) = frame.data_ref() {
-            writer.write(data).map_err(Broken::Store)?;
+            writer.write(data).map_err(TransferError::Store)?;
         }
-        let time = begun.elapsed();
-        if time > PATIENCE && writer.came() < SLOWEST * time.as_secs() {
-            return Err(Broken::Source("gives bytes too slowly".to_owned()));
+        let time = start.elapsed();
+        if time > SLOW_SOURCE_GRACE && writer.received() < MIN_BYTES_PER_SECOND * time.as_secs() {
+            return Err(TransferError::Source("the transfer is too slow".to_owned()));
         }
     }
 }

@@ -10,79 +10,88 @@ use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
 use rustix::fs::FlockOperation;
 
-use super::DepotError;
+use super::ArtifactStoreError;
 use crate::host::files::{FileError, finish_digest, rename_synced};
 
-/// Makes the names of two takers of one blob in one process differ.
-static TAKERS: AtomicU64 = AtomicU64::new(0);
+/// Keeps temporary file names unique when one process writes the same blob twice.
+static NEXT_WRITER_ID: AtomicU64 = AtomicU64::new(0);
 
-/// A blob that is being taken; dropped before [`BlobWriter::finish`], it leaves nothing.
+/// A blob that is being written. Dropping it before [`BlobWriter::finish`] removes the partial file.
 pub(crate) struct BlobWriter {
     file: File,
     temp: PathBuf,
     digest: Digest,
     hash: Context,
-    came: u64,
-    most: u64,
+    received: u64,
+    max_bytes: u64,
     exact: bool,
-    named: bool,
+    committed: bool,
 }
 
 impl BlobWriter {
-    /// Takes up to `most` bytes, or just as many if `exact`.
-    pub(super) fn begin(dir: &Path, digest: &Digest, most: u64, exact: bool) -> Result<Self, DepotError> {
-        let taker = TAKERS.fetch_add(1, Ordering::Relaxed);
-        let temp = dir.join(format!("{digest}.{}-{taker}.part", std::process::id()));
+    /// Creates a writer that accepts up to `max_bytes`, or exactly that many if `exact` is set.
+    pub(super) fn begin(
+        dir: &Path,
+        digest: &Digest,
+        max_bytes: u64,
+        exact: bool,
+    ) -> Result<Self, ArtifactStoreError> {
+        let writer_id = NEXT_WRITER_ID.fetch_add(1, Ordering::Relaxed);
+        let temp = dir.join(format!("{digest}.{}-{writer_id}.part", std::process::id()));
         let open = || {
             let file = File::options().write(true).create_new(true).mode(0o600).open(&temp)?;
-            // So that a sweep can tell a taker that lives from one that died.
+            // The lock lets a sweep distinguish a live writer from a crashed one.
             rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
             Ok(file)
         };
-        let file = open().map_err(FileError::of("use", &temp))?;
+        let file = open().map_err(FileError::context("use", &temp))?;
         let hash = Context::new(&SHA256);
-        Ok(Self { file, temp, digest: digest.clone(), hash, came: 0, most, exact, named: false })
+        Ok(Self { file, temp, digest: digest.clone(), hash, received: 0, max_bytes, exact, committed: false })
     }
 
-    /// Takes the next bytes; more than the blob has are refused at once.
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), DepotError> {
-        self.came += bytes.len() as u64;
-        if self.came > self.most {
+    /// Appends bytes. Fails as soon as the size limit is exceeded.
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), ArtifactStoreError> {
+        self.received += bytes.len() as u64;
+        if self.received > self.max_bytes {
             return Err(self.wrong_size());
         }
         self.hash.update(bytes);
-        Ok(self.file.write_all(bytes).map_err(FileError::of("use", &self.temp))?)
+        Ok(self.file.write_all(bytes).map_err(FileError::context("use", &self.temp))?)
     }
 
-    /// How many bytes came so far.
-    pub(crate) fn came(&self) -> u64 {
-        self.came
+    /// Returns the number of bytes written so far.
+    pub(crate) fn received(&self) -> u64 {
+        self.received
     }
 
-    /// Gives the blob its name, if it is what the name says. This waits for the disk.
-    pub(crate) fn finish(mut self) -> Result<PathBuf, DepotError> {
-        if self.exact && self.came != self.most {
+    /// Verifies the size and the digest, syncs the file and renames it to the digest. This function blocks.
+    pub(crate) fn finish(mut self) -> Result<PathBuf, ArtifactStoreError> {
+        if self.exact && self.received != self.max_bytes {
             return Err(self.wrong_size());
         }
         let found = finish_digest(self.hash.clone());
         if found != self.digest {
-            return Err(DepotError::Digest { wanted: self.digest.clone(), found });
+            return Err(ArtifactStoreError::Digest { expected: self.digest.clone(), found });
         }
         let path = self.temp.with_file_name(self.digest.to_string());
-        self.file.sync_all().map_err(FileError::of("use", &path))?;
+        self.file.sync_all().map_err(FileError::context("use", &path))?;
         rename_synced(&self.temp, &path)?;
-        self.named = true;
+        self.committed = true;
         Ok(path)
     }
 
-    fn wrong_size(&self) -> DepotError {
-        DepotError::Size { digest: self.digest.clone(), size: self.most, came: self.came }
+    fn wrong_size(&self) -> ArtifactStoreError {
+        ArtifactStoreError::Size {
+            digest: self.digest.clone(),
+            size: self.max_bytes,
+            received: self.received,
+        }
     }
 }
 
 impl Drop for BlobWriter {
     fn drop(&mut self) {
-        if !self.named {
+        if !self.committed {
             // If it cannot be removed now, the next sweep does it.
             drop(fs::remove_file(&self.temp));
         }

@@ -1,4 +1,5 @@
-//! Asserts one thing about the node. What cannot be told is `Unknown`, and never taken for good.
+//! Evaluates one HTTP, TCP or command assertion. An inconclusive result is `Unknown` and never counts as
+//! healthy.
 
 use std::net::SocketAddr;
 use std::process::{ExitStatus, Stdio};
@@ -18,82 +19,94 @@ use tokio::time::timeout;
 
 use crate::error::chain;
 use crate::host::net::parse_host;
-use crate::http::{Answer, Ask, HttpError, request};
+use crate::http::{HttpError, HttpRequestOptions, HttpResponse, request};
 
-/// The most of an answer or of a command's output that is looked at.
-const MOST: usize = 256 * 1024;
-const MOST_OUTPUT: usize = 4096;
-/// The most that is told of what was seen.
-const MOST_SEEN: usize = 200;
-/// What a command finds.
+/// The size limit for an HTTP response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 256 * 1024;
+const MAX_OUTPUT_BYTES: usize = 4096;
+/// The length limit for the reported summary, in characters.
+const MAX_SUMMARY_CHARS: usize = 200;
+/// The `PATH` that check commands run with.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What an assertion came to.
-pub(crate) struct Seen {
-    /// Whether it holds.
+/// The result of evaluating an assertion.
+pub(crate) struct AssertionResult {
+    /// Whether the health check's assertion passed.
     pub(crate) verdict: Verdict,
-    /// What was seen, in a line.
+    /// A one-line summary of the observed value.
     pub(crate) text: String,
-    /// Whether the node leads by what was seen.
-    pub(crate) leads: bool,
+    /// Whether the response shows that this node is the leader.
+    pub(crate) is_leader: bool,
 }
 
-/// Tells whether `assertion` holds, and what was seen.
+/// Evaluates `assertion`, and returns the verdict and a summary.
 pub(crate) async fn check(
     tls: Option<&Arc<ClientConfig>>,
     assertion: &Assertion,
-    patience: Duration,
+    time_limit: Duration,
 ) -> (Verdict, String) {
-    let Seen { verdict, text, .. } = look(tls, assertion, patience).await;
+    let AssertionResult { verdict, text, .. } = evaluate(tls, assertion, time_limit).await;
     (verdict, text)
 }
 
-/// The same with whether the node leads.
-pub(crate) async fn look(tls: Option<&Arc<ClientConfig>>, assertion: &Assertion, patience: Duration) -> Seen {
-    let ((verdict, seen), leads) = match assertion {
-        Assertion::Http(http) => check_http(tls, http, patience).await,
-        Assertion::Tcp(to) => (check_tcp(to, patience).await, false),
-        Assertion::Exec(command) => (check_exec(command, patience).await, false),
-    };
-    let line = seen.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default().trim();
-    Seen { verdict, text: line.chars().take(MOST_SEEN).collect(), leads }
-}
-
-/// Whether it is answered that `assertion` does not hold; else what was seen. Whoever does not answer tells nothing.
-pub(crate) async fn denied(
+/// Evaluates `assertion`, including whether this node is the leader.
+pub(crate) async fn evaluate(
     tls: Option<&Arc<ClientConfig>>,
     assertion: &Assertion,
-    patience: Duration,
-) -> Result<(), String> {
-    let (verdict, seen) = match assertion {
-        Assertion::Http(http) => match ask(tls, http, patience).await {
-            Ok(answer) if answer.status >= 500 => (Verdict::Unknown, format!("status {}", answer.status)),
-            Ok(answer) => judge(http, &answer),
-            Err(error) => (Verdict::Unknown, chain(&error)),
-        },
-        Assertion::Tcp(_) | Assertion::Exec(_) => check(tls, assertion, patience).await,
+    time_limit: Duration,
+) -> AssertionResult {
+    let ((verdict, observed), leads) = match assertion {
+        Assertion::Http(http) => check_http(tls, http, time_limit).await,
+        Assertion::Tcp(to) => (check_tcp(to, time_limit).await, false),
+        Assertion::Exec(command) => (check_exec(command, time_limit).await, false),
     };
-    if verdict == Verdict::Critical { Ok(()) } else { Err(seen) }
+    let line = observed.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default().trim();
+    AssertionResult { verdict, text: line.chars().take(MAX_SUMMARY_CHARS).collect(), is_leader: leads }
 }
 
-async fn ask(
+/// Succeeds only if `assertion` is definitely false. Otherwise, including when the server does not respond,
+/// returns the summary.
+pub(crate) async fn confirm_false(
+    tls: Option<&Arc<ClientConfig>>,
+    assertion: &Assertion,
+    time_limit: Duration,
+) -> Result<(), String> {
+    let (verdict, observed) = match assertion {
+        Assertion::Http(http) => match send_request(tls, http, time_limit).await {
+            Ok(response) if response.status >= 500 => {
+                (Verdict::Unknown, format!("status {}", response.status))
+            }
+            Ok(response) => evaluate_response(http, &response),
+            Err(error) => (Verdict::Unknown, chain(&error)),
+        },
+        Assertion::Tcp(_) | Assertion::Exec(_) => check(tls, assertion, time_limit).await,
+    };
+    if verdict == Verdict::Critical { Ok(()) } else { Err(observed) }
+}
+
+async fn send_request(
     tls: Option<&Arc<ClientConfig>>,
     http: &HttpAssertion,
-    patience: Duration,
-) -> Result<Answer, HttpError> {
+    time_limit: Duration,
+) -> Result<HttpResponse, HttpError> {
     let target = Target { socket: http.socket.clone(), url: http.url.clone() };
     let method = if http.body.is_some() { "POST" } else { "GET" };
-    let ask = Ask { method, body: http.body.as_ref(), timeout: patience, cap: MOST };
-    request(tls, &target, ask).await
+    let options = HttpRequestOptions {
+        method,
+        body: http.body.as_ref(),
+        timeout: time_limit,
+        max_bytes: MAX_RESPONSE_BYTES,
+    };
+    request(tls, &target, options).await
 }
 
 async fn check_http(
     tls: Option<&Arc<ClientConfig>>,
     http: &HttpAssertion,
-    patience: Duration,
+    time_limit: Duration,
 ) -> ((Verdict, String), bool) {
-    match ask(tls, http, patience).await {
-        Ok(answer) => (judge(http, &answer), leads(http, &answer)),
+    match send_request(tls, http, time_limit).await {
+        Ok(response) => (evaluate_response(http, &response), reports_leadership(http, &response)),
         Err(error @ (HttpError::Connect { .. } | HttpError::Tls { .. })) => {
             ((Verdict::Critical, chain(&error)), false)
         }
@@ -101,41 +114,42 @@ async fn check_http(
     }
 }
 
-/// Whether whoever answered is the one that it names as leader.
-fn leads(http: &HttpAssertion, answer: &Answer) -> bool {
+/// Whether the response names the responding node as the leader.
+fn reports_leadership(http: &HttpAssertion, response: &HttpResponse) -> bool {
     let (Some(pointer), Some(leads)) = (&http.pointer, &http.leads) else { return false };
-    let Ok(body) = serde_json::from_slice::<Value>(&answer.body) else { return false };
+    let Ok(body) = serde_json::from_slice::<Value>(&response.body) else { return false };
     if let Some(own) = &http.own {
         let is_own = |item: &&Value| item.pointer(&own.at).and_then(Value::as_str) == Some(&own.equals);
         let items = body.pointer(pointer).and_then(Value::as_array);
-        // After its machine was replaced there may be another one of the node.
+        // The node may be listed twice after its machine was replaced.
         let mut own = items.into_iter().flatten().filter(is_own);
         return own.any(|item| item.pointer(leads) == Some(&Value::Bool(true)));
     }
-    let told = |pointer: &str| body.pointer(pointer).filter(|value| !value.is_null());
-    told(pointer).is_some_and(|leader| told(leads) == Some(leader))
+    let value_at = |pointer: &str| body.pointer(pointer).filter(|value| !value.is_null());
+    value_at(pointer).is_some_and(|leader| value_at(leads) == Some(leader))
 }
 
-fn judge(http: &HttpAssertion, answer: &Answer) -> (Verdict, String) {
-    let expected = http.status.map_or((200..300).contains(&answer.status), |status| status == answer.status);
+fn evaluate_response(http: &HttpAssertion, response: &HttpResponse) -> (Verdict, String) {
+    let expected =
+        http.status.map_or((200..300).contains(&response.status), |status| status == response.status);
     if !expected {
-        return (Verdict::Critical, format!("status {}", answer.status));
+        return (Verdict::Critical, format!("status {}", response.status));
     }
-    let Some(pointer) = &http.pointer else { return (Verdict::Ok, format!("status {}", answer.status)) };
-    let Ok(body) = serde_json::from_slice::<Value>(&answer.body) else {
-        return (Verdict::Unknown, "the answer is not JSON".to_owned());
+    let Some(pointer) = &http.pointer else { return (Verdict::Ok, format!("status {}", response.status)) };
+    let Ok(body) = serde_json::from_slice::<Value>(&response.body) else {
+        return (Verdict::Unknown, "the response is not JSON".to_owned());
     };
-    let seen = body.pointer(pointer);
+    let observed = body.pointer(pointer);
     if http.absent {
-        return judge_absent(pointer, seen);
+        return evaluate_absent(pointer, observed);
     }
     match &http.each {
-        Some(each) => judge_each(pointer, seen, each, http),
-        None => judge_value(pointer, seen, http.equals.as_ref()),
+        Some(each) => evaluate_each(pointer, observed, each, http),
+        None => evaluate_value(pointer, observed, http.equals.as_ref()),
     }
 }
 
-fn judge_absent(pointer: &str, seen: Option<&Value>) -> (Verdict, String) {
+fn evaluate_absent(pointer: &str, observed: Option<&Value>) -> (Verdict, String) {
     let empty = |value: &Value| match value {
         Value::Null => true,
         Value::Array(items) => items.is_empty(),
@@ -143,48 +157,53 @@ fn judge_absent(pointer: &str, seen: Option<&Value>) -> (Verdict, String) {
         Value::String(text) => text.is_empty(),
         Value::Bool(_) | Value::Number(_) => false,
     };
-    match seen.filter(|seen| !empty(seen)) {
+    match observed.filter(|observed| !empty(observed)) {
         None => (Verdict::Ok, format!("nothing at `{pointer}`")),
-        Some(seen) => (Verdict::Critical, format!("`{pointer}` is {seen}, expected nothing")),
+        Some(observed) => (Verdict::Critical, format!("`{pointer}` is {observed}, expected nothing")),
     }
 }
 
-fn judge_each(pointer: &str, seen: Option<&Value>, each: &str, http: &HttpAssertion) -> (Verdict, String) {
+fn evaluate_each(
+    pointer: &str,
+    observed: Option<&Value>,
+    each: &str,
+    http: &HttpAssertion,
+) -> (Verdict, String) {
     let counts = |item: &Value| {
         http.having.as_ref().is_none_or(|having| item.pointer(having).is_some_and(|it| !it.is_null()))
     };
-    let all = seen.and_then(Value::as_array).into_iter().flatten();
+    let all = observed.and_then(Value::as_array).into_iter().flatten();
     let items: Vec<_> = all.enumerate().filter(|(_, item)| counts(item)).collect();
     if items.is_empty() {
         let having = http.having.as_ref().map(|having| format!(" that has `{having}`")).unwrap_or_default();
-        return (Verdict::Critical, format!("no list with anything in it{having} at `{pointer}`"));
+        return (Verdict::Critical, format!("`{pointer}` is not a list with an element{having}"));
     }
-    let places = items.iter().map(|(at, item)| (format!("{pointer}/{at}{each}"), item.pointer(each)));
-    let judged = places.map(|(place, seen)| judge_value(&place, seen, http.equals.as_ref()));
+    let values = items.iter().map(|(at, item)| (format!("{pointer}/{at}{each}"), item.pointer(each)));
+    let judged = values.map(|(location, observed)| evaluate_value(&location, observed, http.equals.as_ref()));
     let bad = judged.into_iter().find(|(verdict, _)| *verdict != Verdict::Ok);
     bad.unwrap_or_else(|| (Verdict::Ok, format!("all {} of `{pointer}` are as expected", items.len())))
 }
 
-fn judge_value(pointer: &str, seen: Option<&Value>, expected: Option<&Value>) -> (Verdict, String) {
-    match (seen, expected) {
+fn evaluate_value(pointer: &str, observed: Option<&Value>, expected: Option<&Value>) -> (Verdict, String) {
+    match (observed, expected) {
         (None | Some(Value::Null), None) => (Verdict::Critical, format!("nothing at `{pointer}`")),
         (None, Some(expected)) => (Verdict::Critical, format!("nothing at `{pointer}`, expected {expected}")),
-        (Some(seen), Some(expected)) if seen != expected => {
-            (Verdict::Critical, format!("`{pointer}` is {seen}, expected {expected}"))
+        (Some(observed), Some(expected)) if observed != expected => {
+            (Verdict::Critical, format!("`{pointer}` is {observed}, expected {expected}"))
         }
-        (Some(_), None) => (Verdict::Ok, format!("`{pointer}` is there")),
-        (Some(seen), Some(_)) => (Verdict::Ok, format!("`{pointer}` is {seen}")),
+        (Some(_), None) => (Verdict::Ok, format!("`{pointer}` is present")),
+        (Some(observed), Some(_)) => (Verdict::Ok, format!("`{pointer}` is {observed}")),
     }
 }
 
-async fn check_tcp(to: &str, patience: Duration) -> (Verdict, String) {
+async fn check_tcp(to: &str, time_limit: Duration) -> (Verdict, String) {
     let Some(address) = address(to) else {
         return (Verdict::Unknown, format!("`{to}` is not an address with a port"));
     };
-    match timeout(patience, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => (Verdict::Ok, format!("{to} accepts")),
+    match timeout(time_limit, TcpStream::connect(address)).await {
+        Ok(Ok(_)) => (Verdict::Ok, format!("{to} accepts connections")),
         Ok(Err(error)) => (Verdict::Critical, format!("{to}: {error}")),
-        Err(_) => (Verdict::Unknown, format!("{to}: no answer within {} ms", patience.as_millis())),
+        Err(_) => (Verdict::Unknown, format!("{to}: no response within {} ms", time_limit.as_millis())),
     }
 }
 
@@ -194,9 +213,9 @@ fn address(to: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(parse_host(host)?, port.parse().ok()?))
 }
 
-async fn check_exec(command: &[String], patience: Duration) -> (Verdict, String) {
+async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, String) {
     let Some((program, arguments)) = command.split_first() else {
-        return (Verdict::Unknown, "no command is given".to_owned());
+        return (Verdict::Unknown, "the command is empty".to_owned());
     };
     let spawned = Command::new(program)
         .args(arguments)
@@ -209,21 +228,24 @@ async fn check_exec(command: &[String], patience: Duration) -> (Verdict, String)
         .spawn();
     let mut child = match spawned {
         Ok(child) => child,
-        Err(error) => return (Verdict::Unknown, format!("cannot run `{program}`: {error}")),
+        Err(error) => return (Verdict::Unknown, format!("failed to run `{program}`: {error}")),
     };
-    let _group = Group::of(&child);
-    match timeout(patience, ended(&mut child)).await {
+    let _group = ProcessGroupGuard::new(&child);
+    match timeout(time_limit, wait_for_exit(&mut child)).await {
         Ok(Ok((status, output))) => {
-            let seen = if output.trim().is_empty() { status.to_string() } else { output };
-            (verdict_of(status), seen)
+            let observed = if output.trim().is_empty() { status.to_string() } else { output };
+            (verdict_of(status), observed)
         }
         Ok(Err(error)) => (Verdict::Unknown, format!("`{program}`: {error}")),
-        Err(_) => (Verdict::Unknown, format!("`{program}` did not end within {} ms", patience.as_millis())),
+        Err(_) => {
+            (Verdict::Unknown, format!("`{program}` did not finish within {} ms", time_limit.as_millis()))
+        }
     }
 }
 
-/// The end of the command itself: what it left running in the background may hold its output open, and is not waited for.
-async fn ended(child: &mut Child) -> std::io::Result<(ExitStatus, String)> {
+/// Waits for the command and returns its status and output. Background processes that keep the pipes open are
+/// not awaited.
+async fn wait_for_exit(child: &mut Child) -> std::io::Result<(ExitStatus, String)> {
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let (mut output, mut errors) = (Vec::new(), Vec::new());
     let status = {
@@ -244,14 +266,14 @@ async fn ended(child: &mut Child) -> std::io::Result<(ExitStatus, String)> {
     Ok((status, String::from_utf8_lossy(&output).into_owned()))
 }
 
-/// Reads `pipe` to its end, and keeps the last [`MOST_OUTPUT`] bytes in `tail`.
+/// Reads `pipe` to its end, and keeps the last [`MAX_OUTPUT_BYTES`] bytes in `tail`.
 async fn read_tail(pipe: Option<impl AsyncRead + Unpin>, tail: &mut Vec<u8>) {
     let Some(mut pipe) = pipe else { return };
-    let mut piece = vec![0; MOST_OUTPUT];
-    // Output that cannot be read is output that was not there; the status decides. Its end says most.
+    let mut piece = vec![0; MAX_OUTPUT_BYTES];
+    // A read error ends the output; the exit status still decides the verdict.
     while let Ok(read @ 1..) = pipe.read(&mut piece).await {
         tail.extend_from_slice(&piece[..read]);
-        tail.drain(..tail.len().saturating_sub(MOST_OUTPUT));
+        tail.drain(..tail.len().saturating_sub(MAX_OUTPUT_BYTES));
     }
 }
 
@@ -264,19 +286,19 @@ fn verdict_of(status: ExitStatus) -> Verdict {
     }
 }
 
-/// The process group of a command. It ends with the check, also when the check is given up.
-struct Group(Option<Pid>);
+/// Kills a command's process group on drop, including when the check is cancelled.
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Group {
-    fn of(child: &Child) -> Self {
+impl ProcessGroupGuard {
+    fn new(child: &Child) -> Self {
         Self(child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)))
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // There may be nothing left of it, which is what is wanted.
+            // An error only means that the group has already exited.
             let _: rustix::io::Result<()> = kill_process_group(group, Signal::KILL);
         }
     }
@@ -291,7 +313,7 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::{TcpListener, UnixListener};
 
-    const PATIENCE: Duration = Duration::from_secs(2);
+    const TIMEOUT: Duration = Duration::from_secs(2);
 
     fn http(url: String) -> HttpAssertion {
         HttpAssertion {
@@ -326,91 +348,101 @@ mod tests {
     const HEALTHY: &str = "HTTP/1.1 200 OK\r\ncontent-length: 17\r\n\r\n{\"health\":\"true\"}";
 
     async fn verdict(assertion: Assertion) -> (Verdict, String) {
-        check(None, &assertion, PATIENCE).await
+        check(None, &assertion, TIMEOUT).await
     }
 
     #[test]
-    fn who_is_named_as_leader_by_itself_leads() {
-        let told = |body: Value, own: Option<&str>| {
+    fn node_is_leader_if_the_leader_id_is_its_own() {
+        let is_leader = |body: Value, own: Option<&str>| {
             let (pointer, own) = (Some("/leader".to_owned()), own.map(str::to_owned));
-            let answer = Answer { status: 200, body: body.to_string().into_bytes().into() };
-            leads(&HttpAssertion { pointer, leads: own, ..http(String::new()) }, &answer)
+            let response = HttpResponse { status: 200, body: body.to_string().into_bytes().into() };
+            reports_leadership(&HttpAssertion { pointer, leads: own, ..http(String::new()) }, &response)
         };
         let own = Some("/header/member_id");
-        assert!(told(json!({"header": {"member_id": "7"}, "leader": "7"}), own));
-        assert!(!told(json!({"header": {"member_id": "7"}, "leader": "8"}), own));
-        assert!(!told(json!({"header": {"member_id": "7"}, "leader": "7"}), None));
-        assert!(!told(json!({"leader": null}), own) && !told(json!([]), own));
+        assert!(is_leader(json!({"header": {"member_id": "7"}, "leader": "7"}), own));
+        assert!(!is_leader(json!({"header": {"member_id": "7"}, "leader": "8"}), own));
+        assert!(!is_leader(json!({"header": {"member_id": "7"}, "leader": "7"}), None));
+        assert!(!is_leader(json!({"leader": null}), own) && !is_leader(json!([]), own));
     }
 
     #[test]
-    fn who_leads_those_of_a_list_is_told_by_the_nodes_own_element() {
+    fn leadership_is_read_from_the_nodes_own_list_entry() {
         let node = |name: &str, leads: bool| json!({"labels": {"a.node": name}, "manager": {"leads": leads}});
-        let told = |body: Value| {
+        let is_leader = |body: Value| {
             let own = OwnElement { at: "/labels/a.node".to_owned(), equals: "masters-1".to_owned() };
             let (leads, each) = (Some("/manager/leads".to_owned()), Some("/manager".to_owned()));
-            let answer = Answer { status: 200, body: body.to_string().into() };
+            let response = HttpResponse { status: 200, body: body.to_string().into() };
             let pointer = Some(String::new());
-            super::leads(
+            super::reports_leadership(
                 &HttpAssertion { pointer, each, leads, own: Some(own.into()), ..http(String::new()) },
-                &answer,
+                &response,
             )
         };
-        assert!(told(json!([node("masters-2", false), node("masters-1", true)])));
-        assert!(!told(json!([node("masters-2", true), node("masters-1", false)])));
-        assert!(!told(json!([node("masters-2", true)])) && !told(json!([])) && !told(json!({"a": 1})));
+        assert!(is_leader(json!([node("masters-2", false), node("masters-1", true)])));
+        assert!(!is_leader(json!([node("masters-2", true), node("masters-1", false)])));
+        assert!(
+            !is_leader(json!([node("masters-2", true)]))
+                && !is_leader(json!([]))
+                && !is_leader(json!({"a": 1}))
+        );
         let former = json!([node("masters-1", false), node("masters-1", true)]);
-        assert!(told(former), "a machine that was replaced may be listed still");
+        assert!(is_leader(former), "a replaced machine may still be listed");
     }
 
     #[tokio::test]
-    async fn http_answers_are_judged() {
+    async fn http_status_and_body_are_evaluated() {
         let url = format!("http://{}/health", serve(HEALTHY).await);
-        let ask = |status, pointer: Option<&str>, equals| {
+        let run = |status, pointer: Option<&str>, equals| {
             let (pointer, url) = (pointer.map(str::to_owned), url.clone());
             verdict(Assertion::Http(HttpAssertion { status, pointer, equals, ..http(url) }))
         };
-        assert_eq!(ask(None, None, None).await, (Verdict::Ok, "status 200".to_owned()));
-        assert_eq!(ask(Some(204), None, None).await.0, Verdict::Critical);
-        assert_eq!(ask(None, Some("/health"), Some(json!("true"))).await.0, Verdict::Ok);
-        assert_eq!(ask(None, Some("/health"), Some(json!(true))).await.0, Verdict::Critical);
-        assert_eq!(ask(None, Some("/health"), None).await.0, Verdict::Ok);
-        assert_eq!(ask(None, Some("/other"), None).await.0, Verdict::Critical);
+        assert_eq!(run(None, None, None).await, (Verdict::Ok, "status 200".to_owned()));
+        assert_eq!(run(Some(204), None, None).await.0, Verdict::Critical);
+        assert_eq!(run(None, Some("/health"), Some(json!("true"))).await.0, Verdict::Ok);
+        assert_eq!(run(None, Some("/health"), Some(json!(true))).await.0, Verdict::Critical);
+        assert_eq!(run(None, Some("/health"), None).await.0, Verdict::Ok);
+        assert_eq!(run(None, Some("/other"), None).await.0, Verdict::Critical);
     }
 
     #[test]
-    fn of_a_list_only_those_count_that_have_what_is_asked_for() {
-        let told = json!({"url": "", "pointer": "", "having": "/vote", "each": "/vote/up", "equals": true});
-        let told: HttpAssertion = serde_json::from_value(told).unwrap();
-        let ask = |body: Value| judge(&told, &Answer { status: 200, body: body.to_string().into() });
-        assert_eq!(ask(json!([{}, {"vote": null}, {"vote": {"up": true}}])).0, Verdict::Ok);
-        assert_eq!(ask(json!([{}, {"vote": {"up": false}}])).1, "`/1/vote/up` is false, expected true");
-        assert_eq!(ask(json!([{"vote": {}}, {"vote": {"up": true}}])).0, Verdict::Critical);
-        assert_eq!(ask(json!([{}])).0, Verdict::Critical, "nobody counts");
+    fn having_filters_list_elements() {
+        let assertion =
+            json!({"url": "", "pointer": "", "having": "/vote", "each": "/vote/up", "equals": true});
+        let assertion: HttpAssertion = serde_json::from_value(assertion).unwrap();
+        let run = |body: Value| {
+            evaluate_response(&assertion, &HttpResponse { status: 200, body: body.to_string().into() })
+        };
+        assert_eq!(run(json!([{}, {"vote": null}, {"vote": {"up": true}}])).0, Verdict::Ok);
+        assert_eq!(run(json!([{}, {"vote": {"up": false}}])).1, "`/1/vote/up` is false, expected true");
+        assert_eq!(run(json!([{"vote": {}}, {"vote": {"up": true}}])).0, Verdict::Critical);
+        assert_eq!(run(json!([{}])).0, Verdict::Critical, "no element matches `having`");
     }
 
     #[test]
-    fn lists_are_judged_element_by_element_and_nothing_can_be_expected() {
-        let ask =
+    fn each_checks_every_element_and_absent_requires_an_empty_value() {
+        let run =
             |body: Value, pointer: &str, (each, equals, absent): (Option<&str>, Option<Value>, bool)| {
-                let answer = Answer { status: 200, body: body.to_string().into() };
+                let response = HttpResponse { status: 200, body: body.to_string().into() };
                 let (pointer, each) = (Some(pointer.to_owned()), each.map(str::to_owned));
-                judge(&HttpAssertion { pointer, each, equals, absent, ..http(String::new()) }, &answer)
+                evaluate_response(
+                    &HttpAssertion { pointer, each, equals, absent, ..http(String::new()) },
+                    &response,
+                )
             };
         let members = |names: &[&str]| {
             let member =
                 |name: &&str| if name.is_empty() { json!({"id": 1}) } else { json!({"id": 1, "name": name}) };
             json!({"members": names.iter().map(member).collect::<Vec<_>>()})
         };
-        let started = |names: &[&str]| ask(members(names), "/members", (Some("/name"), None, false));
+        let started = |names: &[&str]| run(members(names), "/members", (Some("/name"), None, false));
         assert_eq!(started(&["a", "b"]), (Verdict::Ok, "all 2 of `/members` are as expected".to_owned()));
         assert_eq!(started(&["a", ""]), (Verdict::Critical, "nothing at `/members/1/name`".to_owned()));
-        assert_eq!(started(&[]).0, Verdict::Critical, "an empty list says nothing of anybody");
-        let reachable = |body: Value| ask(body, "", (Some("/r"), Some(json!("reachable")), false));
+        assert_eq!(started(&[]).0, Verdict::Critical, "an empty list fails");
+        let reachable = |body: Value| run(body, "", (Some("/r"), Some(json!("reachable")), false));
         assert_eq!(reachable(json!([{"r": "reachable"}])).0, Verdict::Ok);
         assert_eq!(reachable(json!([{"r": "reachable"}, {"r": "unreachable"}])).0, Verdict::Critical);
         assert_eq!(reachable(json!({"r": "reachable"})).0, Verdict::Critical);
-        let quiet = |body: Value| ask(body, "/alarms", (None, None, true)).0;
+        let quiet = |body: Value| run(body, "/alarms", (None, None, true)).0;
         assert_eq!(
             [quiet(json!({})), quiet(json!({"alarms": []})), quiet(json!({"alarms": null}))],
             [Verdict::Ok; 3]
@@ -422,7 +454,7 @@ mod tests {
     async fn a_body_is_posted_as_json() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/v3", listener.local_addr().unwrap());
-        let asked = tokio::spawn(async move {
+        let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = vec![0; 4096];
             let mut length = 0;
@@ -434,11 +466,11 @@ mod tests {
         });
         let body = Some(json!({"action": "GET"}));
         assert_eq!(verdict(Assertion::Http(HttpAssertion { body, ..http(url) })).await.0, Verdict::Ok);
-        assert!(asked.await.unwrap().starts_with("POST /v3 "));
+        assert!(server.await.unwrap().starts_with("POST /v3 "));
     }
 
     #[tokio::test]
-    async fn what_is_not_understood_is_unknown() {
+    async fn unparsable_response_is_unknown() {
         let text = "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello";
         let url = format!("http://{}/", serve(text).await);
         let pointer = Some("/a".to_owned());
@@ -451,7 +483,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_unix_socket_can_be_asked() {
+    async fn http_check_works_over_a_unix_socket() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("docker.sock");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -467,7 +499,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_port_is_critical_and_a_silent_one_unknown() {
+    async fn closed_port_is_critical_and_unresponsive_port_is_unknown() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         assert_eq!(verdict(Assertion::Tcp(address.to_string())).await.0, Verdict::Ok);
@@ -483,7 +515,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commands_tell_by_their_status_and_last_line() {
+    async fn command_result_is_its_exit_status_and_last_line() {
         assert_eq!(exec("echo a; echo b").await, (Verdict::Ok, "b".to_owned()));
         assert_eq!(exec("exit 1").await.0, Verdict::Warning);
         assert_eq!(exec("exit 2").await.0, Verdict::Critical);
@@ -495,7 +527,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_command_that_does_not_end_is_ended_with_all_its_children() {
+    async fn timed_out_command_is_killed_with_its_children() {
         let dir = tempfile::tempdir().unwrap();
         let pid = dir.path().join("pid");
         let start = Instant::now();
@@ -519,8 +551,8 @@ mod tests {
             [("echo cause >&2; exit 2", "cause"), ("echo result; echo noise >&2; exit 2", "result")]
         {
             let command = Assertion::Exec(["sh", "-c", script].map(str::to_owned).into());
-            let seen = check(None, &command, Duration::from_mins(1)).await;
-            assert_eq!(seen, (Verdict::Critical, expected.to_owned()));
+            let observed = check(None, &command, Duration::from_mins(1)).await;
+            assert_eq!(observed, (Verdict::Critical, expected.to_owned()));
         }
     }
 }

@@ -6,9 +6,9 @@ use castrum_model::manifest::Peer;
 use castrum_model::names::NodeName;
 use tokio::sync::watch;
 
-/// The masters other than the node itself, and the one of them that is talked to.
+/// The masters other than this node, and the one that is currently selected.
 #[derive(Debug)]
-pub struct Masters {
+pub struct MasterSelector {
     me: NodeName,
     state: watch::Sender<State>,
 }
@@ -19,45 +19,46 @@ struct State {
     current: usize,
 }
 
-impl Masters {
-    /// The masters as `me` sees them. Each node begins at another one, so that the load is spread.
+impl MasterSelector {
+    /// Creates the selector for the node `me`. The first choice depends on the node name, to spread the load.
     pub fn new(me: &NodeName, masters: &[Peer]) -> Self {
         let this = Self { me: me.clone(), state: watch::Sender::new(State::default()) };
         this.replace(masters);
         this
     }
 
-    /// Another list; the one that is talked to stays if it is in it.
+    /// Replaces the list of masters. The selected master stays selected if it is in the new list.
     pub fn replace(&self, masters: &[Peer]) {
         let list: Vec<Peer> = masters.iter().filter(|peer| peer.name != self.me).cloned().collect();
         self.state.send_if_modified(|state| {
             if state.list == list {
                 return false;
             }
-            let kept = state.list.get(state.current).and_then(|now| list.iter().position(|peer| peer == now));
+            let retained =
+                state.list.get(state.current).and_then(|now| list.iter().position(|peer| peer == now));
             let spread =
                 self.me.as_str().bytes().fold(0_usize, |sum, byte| sum * 31 % 65_521 + usize::from(byte));
-            let current = kept.unwrap_or(spread % list.len().max(1));
+            let current = retained.unwrap_or(spread % list.len().max(1));
             *state = State { list, current };
             true
         });
     }
 
-    /// The one to talk to; `None` if there is no other master.
+    /// Returns the selected master, or `None` if there is no other master.
     pub fn current(&self) -> Option<Peer> {
         let state = self.state.borrow();
         state.list.get(state.current).cloned()
     }
 
-    /// All others, beginning with the one to talk to.
+    /// Returns all other masters, starting with the selected one.
     pub fn all(&self) -> Vec<Peer> {
         let state = self.state.borrow();
         let (before, after) = state.list.split_at(state.current.min(state.list.len()));
         after.iter().chain(before).cloned().collect()
     }
 
-    /// `peer` did not do what it should: the next one is talked to, unless somebody has moved on already.
-    pub fn failed(&self, peer: &Peer) {
+    /// Reports that `peer` failed. Selects the next master, unless another task has already done so.
+    pub fn mark_failed(&self, peer: &Peer) {
         self.state.send_if_modified(|state| {
             let is_current = state.list.get(state.current) == Some(peer);
             if is_current {
@@ -67,15 +68,15 @@ impl Masters {
         });
     }
 
-    /// Ends when another master than `peer` is to be talked to.
-    pub async fn left(&self, peer: &Peer) {
+    /// Waits until a master other than `peer` is selected.
+    pub async fn wait_for_failover(&self, peer: &Peer) {
         let mut state = self.state.subscribe();
-        // The sender lives as long as we do.
+        // `wait_for` cannot fail, because `self` owns the sender.
         drop(state.wait_for(|state| state.list.get(state.current) != Some(peer)).await);
     }
 
-    /// Ends when there is a master to talk to.
-    pub async fn any(&self) -> Peer {
+    /// Waits until a master is available, and returns the selected one.
+    pub async fn wait_for_master(&self) -> Peer {
         let mut state = self.state.subscribe();
         loop {
             if let Some(peer) = self.current() {
@@ -96,24 +97,28 @@ mod tests {
     }
 
     #[test]
-    fn the_next_one_follows_a_failed_one_once() {
+    fn repeated_failure_reports_fail_over_only_once() {
         let list = peers(&["m-1", "m-2", "m-3"]);
-        let masters = Masters::new(&"a-1".parse().unwrap(), &list);
+        let masters = MasterSelector::new(&"a-1".parse().unwrap(), &list);
         let first = masters.current().unwrap();
-        masters.failed(&first);
+        masters.mark_failed(&first);
         let second = masters.current().unwrap();
         assert_ne!(first, second);
-        masters.failed(&first);
-        assert_eq!(masters.current().unwrap(), second, "a late complaint about the first moves nothing");
+        masters.mark_failed(&first);
+        assert_eq!(
+            masters.current().unwrap(),
+            second,
+            "a late failure report for the first master is ignored"
+        );
         assert_eq!(masters.all().len(), 3);
         assert_eq!(masters.all()[0], second);
     }
 
     #[test]
-    fn a_new_list_keeps_the_one_that_is_talked_to() {
-        let masters = Masters::new(&"m-2".parse().unwrap(), &peers(&["m-1", "m-2", "m-3"]));
+    fn replacing_the_list_keeps_the_selected_master() {
+        let masters = MasterSelector::new(&"m-2".parse().unwrap(), &peers(&["m-1", "m-2", "m-3"]));
         let now = masters.current().unwrap();
-        assert_eq!(masters.all().len(), 2, "never itself");
+        assert_eq!(masters.all().len(), 2, "the list excludes the node itself");
         masters.replace(&peers(&["m-0", "m-1", "m-2", "m-3"]));
         assert_eq!(masters.current().unwrap(), now);
         masters.replace(&peers(&["m-0"]));

@@ -1,55 +1,57 @@
-//! The agent that is to succeed this one, while it is brought here: the loop goes on beside it, with what it holds.
+//! Downloads and checks a new agent binary in the background, while the main loop continues with its current
+//! manifest.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castrum_model::manifest::{Blob, SignedManifest};
 use castrum_model::names::Digest;
-use castrum_model::status::GivenUp;
+use castrum_model::status::FailedAgentUpdate;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::Converger;
-use crate::actions::Actor;
+use crate::actions::ActionExecutor;
 use crate::error::chain;
-use crate::self_update::{SuccessionError, prepare, trial};
+use crate::self_update::{SelfUpdateError, prepare, trial};
 
-/// How long to wait after trouble that may pass.
-const AGAIN: Duration = Duration::from_secs(5);
-/// For how long, and how often at the least, one is asked that ends without a word or says nothing in time.
-const SILENCE: (Duration, u32) = (Duration::from_mins(2), 4);
+/// The delay before retrying after a temporary error.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The minimum duration and number of attempts before a new agent that crashes silently or times out is
+/// rejected.
+const UNRESPONSIVE_LIMIT: (Duration, u32) = (Duration::from_mins(2), 4);
 
-/// A successor on its way.
+/// An agent update that is being prepared.
 #[derive(Debug)]
-pub(super) struct Successor {
+pub(super) struct PendingUpdate {
     signed: SignedManifest,
     blob: Blob,
     task: JoinHandle<()>,
-    turns: mpsc::Receiver<Turn>,
+    events: mpsc::Receiver<UpdateEvent>,
 }
 
-impl Drop for Successor {
+impl Drop for PendingUpdate {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-/// What became of it.
+/// The result of an attempt to prepare an agent update.
 #[derive(Debug)]
-pub(super) enum Turn {
-    /// It can take over.
+pub(super) enum UpdateEvent {
+    /// The new agent can take over.
     Ready,
-    /// It was hindered, and is tried again.
-    Hindered(SuccessionError),
-    /// It is not what this node can go on with.
-    Unfit(SuccessionError),
+    /// The attempt failed and will be retried.
+    Delayed(SelfUpdateError),
+    /// The new agent cannot run on this node.
+    Rejected(SelfUpdateError),
 }
 
-/// The next turn of a successor; never, if there is none.
-pub(super) async fn turn(successor: &mut Option<Successor>) -> Turn {
-    match successor {
-        Some(successor) => match successor.turns.recv().await {
-            Some(turn) => turn,
+/// Waits for the next event of the pending update. Never completes if there is none.
+pub(super) async fn next_event(update: &mut Option<PendingUpdate>) -> UpdateEvent {
+    match update {
+        Some(update) => match update.events.recv().await {
+            Some(event) => event,
             None => std::future::pending().await,
         },
         None => std::future::pending().await,
@@ -57,110 +59,122 @@ pub(super) async fn turn(successor: &mut Option<Successor>) -> Turn {
 }
 
 impl Converger {
-    /// Whether the manifest names another agent, which is to read the rest of it: then that one is brought here.
-    pub(super) fn yields_to(&mut self, signed: &SignedManifest) -> bool {
-        self.successor = None;
-        let identity = &self.actor.context.identity;
-        let Ok(head) = identity.vouch(signed) else { return false };
+    /// Starts a self-update if the manifest names another agent binary. Returns `true` if so; the new agent
+    /// then applies the manifest.
+    pub(super) fn start_update_if_needed(&mut self, signed: &SignedManifest) -> bool {
+        self.pending_update = None;
+        let identity = &self.executor.context.identity;
+        let Ok(head) = identity.verify_signature(signed) else { return false };
         let before = self.machine.generation();
         if head.node != identity.node || head.generation < before {
             return false;
         }
-        let due = self.succession.due(&head.agent);
+        let due = self.self_update.needed_update(&head.agent);
         if let Err(error) = &due {
-            tracing::warn!(error = chain(error), "cannot forget an agent that was given up");
+            tracing::warn!(error = chain(error), "failed to clear the record of a failed agent update");
         }
-        self.status.self_update(self.succession.given_up(), None);
+        self.status.self_update(self.self_update.failed_update(), None);
         let Ok(Some(blob)) = due else { return false };
-        tracing::info!(agent = blob.digest.short(), "another agent shall run");
-        self.bring(signed.clone(), blob, Duration::ZERO);
+        tracing::info!(agent = blob.digest.short(), "starting an agent update");
+        self.spawn_update(signed.clone(), blob, Duration::ZERO);
         true
     }
 
-    fn bring(&mut self, signed: SignedManifest, blob: Blob, after: Duration) {
-        let (tell, turns) = mpsc::channel(1);
-        let task = tokio::spawn(bring(Arc::clone(&self.actor), signed.clone(), blob.clone(), after, tell));
-        self.successor = Some(Successor { signed, blob, task, turns });
+    fn spawn_update(&mut self, signed: SignedManifest, blob: Blob, after: Duration) {
+        let (sender, events) = mpsc::channel(1);
+        let task = tokio::spawn(prepare_with_retries(
+            Arc::clone(&self.executor),
+            signed.clone(),
+            blob.clone(),
+            after,
+            sender,
+        ));
+        self.pending_update = Some(PendingUpdate { signed, blob, task, events });
     }
 
-    /// The program of the successor, which is not to be dropped from the depot.
-    pub(super) fn coming(&self) -> Option<Digest> {
-        self.successor.as_ref().map(|successor| successor.blob.digest.clone())
+    /// Returns the digest of the pending agent binary, which must not be garbage-collected.
+    pub(super) fn pending_agent(&self) -> Option<Digest> {
+        self.pending_update.as_ref().map(|update| update.blob.digest.clone())
     }
 
-    /// Whether this agent is to end, for the next to take over.
-    pub(super) fn turned(&mut self, turn: Turn) -> bool {
-        match turn {
-            Turn::Ready => return self.give_way(),
-            Turn::Hindered(error) => self.hindered(&error),
-            Turn::Unfit(error) => self.resign(&error),
+    /// Handles an update event. Returns `true` if this agent must exit so that the new one can take over.
+    pub(super) fn handle_update_event(&mut self, event: UpdateEvent) -> bool {
+        match event {
+            UpdateEvent::Ready => return self.hand_over(),
+            UpdateEvent::Delayed(error) => self.report_update_delay(&error),
+            UpdateEvent::Rejected(error) => self.abandon_update(&error),
         }
         false
     }
 
-    fn hindered(&mut self, error: &dyn std::error::Error) {
-        let trouble = chain(error);
-        tracing::warn!(trouble, "the next agent is hindered");
-        let hindrance = format!("another agent shall run: {trouble}");
-        self.status.self_update(self.succession.given_up(), Some(hindrance));
+    fn report_update_delay(&mut self, error: &dyn std::error::Error) {
+        let cause = chain(error);
+        tracing::warn!(cause, "the agent update is delayed");
+        let message = format!("the agent update is delayed: {cause}");
+        self.status.self_update(self.self_update.failed_update(), Some(message));
     }
 
-    fn give_way(&mut self) -> bool {
-        let Some(successor) = self.successor.take() else { return false };
-        if let Err(error) = trial::begin(&self.actor.paths, &successor.blob.digest) {
-            self.hindered(&error);
-            self.bring(successor.signed.clone(), successor.blob.clone(), AGAIN);
+    fn hand_over(&mut self) -> bool {
+        let Some(update) = self.pending_update.take() else { return false };
+        if let Err(error) = trial::begin(&self.executor.paths, &update.blob.digest) {
+            self.report_update_delay(&error);
+            self.spawn_update(update.signed.clone(), update.blob.clone(), RETRY_DELAY);
             return false;
         }
-        tracing::info!("this agent ends for another to take over; what runs on this node goes on");
+        tracing::info!("exiting so that the new agent can take over; components keep running");
         true
     }
 
-    /// Goes on in the place of a successor that is not fit.
-    fn resign(&mut self, error: &SuccessionError) {
-        let Some(successor) = self.successor.take() else { return };
-        let given_up = GivenUp { agent: successor.blob.digest.clone(), reason: chain(error) };
-        tracing::error!(agent = given_up.agent.short(), reason = given_up.reason, "gave up another agent");
-        if let Err(error) = self.succession.give_up(given_up) {
-            tracing::error!(error = chain(&error), "cannot remember that an agent was given up");
+    /// Records the update as failed, and applies its manifest with this agent.
+    fn abandon_update(&mut self, error: &SelfUpdateError) {
+        let Some(update) = self.pending_update.take() else { return };
+        let failed = FailedAgentUpdate { agent: update.blob.digest.clone(), reason: chain(error) };
+        tracing::error!(agent = failed.agent.short(), reason = failed.reason, "abandoned an agent update");
+        if let Err(error) = self.self_update.record_failure(failed) {
+            tracing::error!(error = chain(&error), "failed to record the failed agent update");
         }
-        self.status.self_update(self.succession.given_up(), None);
-        self.accept(successor.signed.clone());
+        self.status.self_update(self.self_update.failed_update(), None);
+        self.accept(update.signed.clone());
     }
 }
 
-async fn bring(
-    actor: Arc<Actor>,
+async fn prepare_with_retries(
+    executor: Arc<ActionExecutor>,
     signed: SignedManifest,
     blob: Blob,
     after: Duration,
-    tell: mpsc::Sender<Turn>,
+    sender: mpsc::Sender<UpdateEvent>,
 ) {
     tokio::time::sleep(after).await;
-    let mut silence = None;
+    let mut unresponsive = None;
     loop {
-        let turn = match prepare(&actor, &signed, &blob).await {
-            Ok(()) => Turn::Ready,
-            Err(error) => judge(error, &mut silence, Instant::now()),
+        let event = match prepare(&executor, &signed, &blob).await {
+            Ok(()) => UpdateEvent::Ready,
+            Err(error) => classify_failure(error, &mut unresponsive, Instant::now()),
         };
-        let again = matches!(turn, Turn::Hindered(_));
-        // The loop is gone only when the agent ends.
-        drop(tell.send(turn).await);
-        if !again {
+        let retry = matches!(event, UpdateEvent::Delayed(_));
+        // Sending fails only when the agent is shutting down.
+        drop(sender.send(event).await);
+        if !retry {
             return;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Whether a successor that cannot take over now may do so later.
-/// `silence` is since when it has said nothing, and how often.
-fn judge(error: SuccessionError, silence: &mut Option<(Instant, u32)>, now: Instant) -> Turn {
-    let (since, times) = silence.unwrap_or((now, 0));
-    *silence = error.is_silence().then_some((since, times + 1));
-    let (longest, most) = SILENCE;
-    let in_vain = silence.is_some_and(|(since, times)| now.duration_since(since) >= longest && times >= most);
-    if error.is_final() || in_vain { Turn::Unfit(error) } else { Turn::Hindered(error) }
+/// Decides whether a failed attempt is retried. `unresponsive` holds the start time and count of consecutive
+/// attempts without a response.
+fn classify_failure(
+    error: SelfUpdateError,
+    unresponsive: &mut Option<(Instant, u32)>,
+    now: Instant,
+) -> UpdateEvent {
+    let (since, times) = unresponsive.unwrap_or((now, 0));
+    *unresponsive = error.is_unresponsive().then_some((since, times + 1));
+    let (min_duration, min_attempts) = UNRESPONSIVE_LIMIT;
+    let exhausted = unresponsive
+        .is_some_and(|(since, times)| now.duration_since(since) >= min_duration && times >= min_attempts);
+    if error.is_final() || exhausted { UpdateEvent::Rejected(error) } else { UpdateEvent::Delayed(error) }
 }
 
 #[cfg(test)]
@@ -168,19 +182,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_never_says_anything_is_given_up_after_a_while() {
-        let (mut silence, begin) = (None, Instant::now());
-        let mut after = |seconds, error| judge(error, &mut silence, begin + Duration::from_secs(seconds));
-        assert!(matches!(after(0, SuccessionError::Late), Turn::Hindered(_)));
-        assert!(matches!(after(100, SuccessionError::Late), Turn::Hindered(_)));
-        assert!(matches!(after(110, SuccessionError::NoThread), Turn::Hindered(_)));
-        assert!(matches!(after(130, SuccessionError::Late), Turn::Hindered(_)), "it was asked anew");
+    fn unresponsive_new_agent_is_eventually_rejected() {
+        let (mut unresponsive, begin) = (None, Instant::now());
+        let mut after =
+            |seconds, error| classify_failure(error, &mut unresponsive, begin + Duration::from_secs(seconds));
+        assert!(matches!(after(0, SelfUpdateError::TimedOut), UpdateEvent::Delayed(_)));
+        assert!(matches!(after(100, SelfUpdateError::TimedOut), UpdateEvent::Delayed(_)));
+        assert!(matches!(after(110, SelfUpdateError::NoThread), UpdateEvent::Delayed(_)));
+        assert!(
+            matches!(after(130, SelfUpdateError::TimedOut), UpdateEvent::Delayed(_)),
+            "a different error resets the count"
+        );
         for seconds in [250, 251] {
             assert!(
-                matches!(after(seconds, SuccessionError::Late), Turn::Hindered(_)),
+                matches!(after(seconds, SelfUpdateError::TimedOut), UpdateEvent::Delayed(_)),
                 "time may have jumped"
             );
         }
-        assert!(matches!(after(252, SuccessionError::Late), Turn::Unfit(_)));
+        assert!(matches!(after(252, SelfUpdateError::TimedOut), UpdateEvent::Rejected(_)));
     }
 }

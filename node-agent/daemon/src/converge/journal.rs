@@ -17,7 +17,7 @@ pub(super) async fn read_journal(unit: &str) -> Vec<String> {
     command.arg("--output-fields=MESSAGE,PRIORITY,_PID").stdin(Stdio::null()).kill_on_drop(true);
     match tokio::time::timeout(JOURNAL_TIMEOUT, command.output()).await {
         Ok(Ok(output)) => last_lines(&String::from_utf8_lossy(&output.stdout)),
-        Ok(Err(error)) => vec![format!("cannot run `journalctl`: {error}")],
+        Ok(Err(error)) => vec![format!("failed to run `journalctl`: {error}")],
         Err(_) => vec!["`journalctl` timed out".to_owned()],
     }
 }

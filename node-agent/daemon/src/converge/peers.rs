@@ -1,29 +1,29 @@
-//! What this node does for peers, as the accepted manifest describes it: facts of its components, and on a master the
-//! availability of others.
+//! Serves requests from peers according to the accepted manifest: component outputs and, on a master, the
+//! availability of other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use castrum_model::availability::{Availability, AvailabilityCalls, Leave, Left};
-use castrum_model::manifest::{ComponentManifest, FactManifest, Manifest};
+use castrum_model::availability::{Availability, AvailabilityCalls, DecommissionProgress, DecommissionStep};
+use castrum_model::manifest::{ComponentManifest, Manifest, OutputManifest};
 use castrum_model::names::{ComponentName, NodeName, Role};
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::actions::{HOLD, read_fact, see_off, set_availability, supersede};
-use crate::api::{PeerService, Served};
+use crate::actions::{DRAIN_WAIT, decommission_members, read_output, remove_stale_members, set_availability};
+use crate::api::{PeerFuture, PeerService};
 use crate::error::chain;
 use crate::identity::Tls;
 
-/// What is done for peers.
+/// The agent's implementation of `PeerService`.
 #[derive(Debug)]
-pub struct Peers {
+pub struct PeerHandler {
     tls: Tls,
     accepted: watch::Receiver<Option<Arc<Manifest>>>,
 }
 
-impl Peers {
-    /// For the components that the accepted manifest names.
+impl PeerHandler {
+    /// Creates a handler for the components in the accepted manifest.
     pub fn new(tls: Tls, accepted: watch::Receiver<Option<Arc<Manifest>>>) -> Self {
         Self { tls, accepted }
     }
@@ -33,12 +33,12 @@ impl Peers {
         manifest.components.iter().find(|c| c.name == *name).cloned()
     }
 
-    fn find(&self, component: &ComponentName, name: &str) -> Option<FactManifest> {
-        self.component(component)?.facts.get(name).cloned()
+    fn find(&self, component: &ComponentName, name: &str) -> Option<OutputManifest> {
+        self.component(component)?.outputs.get(name).cloned()
     }
 
-    /// The components whose members leave by calls on this node.
-    fn with_members(&self) -> Vec<AvailabilityCalls> {
+    /// Returns the availability calls of every component on this node that has them.
+    fn all_availability_calls(&self) -> Vec<AvailabilityCalls> {
         let accepted = self.accepted.borrow().clone();
         let components = accepted.iter().flat_map(|manifest| &manifest.components);
         components.filter_map(|component| component.availability.clone()).collect()
@@ -49,15 +49,16 @@ impl Peers {
     }
 }
 
-impl PeerService for Peers {
+impl PeerService for PeerHandler {
     fn roles(&self, component: &ComponentName, name: &str) -> Option<BTreeSet<Role>> {
-        self.find(component, name).map(|fact| fact.roles)
+        self.find(component, name).map(|output| output.roles)
     }
 
-    fn read(&self, component: ComponentName, name: String) -> Served<'_, Value> {
+    fn read(&self, component: ComponentName, name: String) -> PeerFuture<'_, Value> {
         Box::pin(async move {
-            let fact = self.find(&component, &name).ok_or_else(|| "there is no such fact".to_owned())?;
-            read_fact(&self.tls, &fact.call, &fact.pointer).await
+            let output =
+                self.find(&component, &name).ok_or_else(|| "this node has no such output".to_owned())?;
+            read_output(&self.tls, &output.call, &output.pointer).await
         })
     }
 
@@ -65,33 +66,42 @@ impl PeerService for Peers {
         &self,
         component: ComponentName,
         node: NodeName,
-        want: Availability,
-    ) -> Served<'_, ()> {
+        availability: Availability,
+    ) -> PeerFuture<'_, ()> {
         Box::pin(async move {
-            let calls = self.calls(&component).ok_or_else(|| format!("{component} is not here"))?;
-            set_availability(Some(&self.tls.components), &calls, &node, want)
+            let calls =
+                self.calls(&component).ok_or_else(|| format!("{component} is not installed on this node"))?;
+            set_availability(Some(&self.tls.components), &calls, &node, availability)
                 .await
                 .map_err(|error| chain(&error))
         })
     }
 
-    fn supersede(&self, component: ComponentName, node: NodeName, own: String) -> Served<'_, ()> {
+    fn remove_stale_members(
+        &self,
+        component: ComponentName,
+        node: NodeName,
+        own: String,
+    ) -> PeerFuture<'_, ()> {
         Box::pin(async move {
-            let calls = self.calls(&component).ok_or_else(|| format!("{component} is not here"))?;
-            let done = supersede(Some(&self.tls.components), &calls, &node, &own).await;
-            done.map_err(|error| chain(&error))
+            let calls =
+                self.calls(&component).ok_or_else(|| format!("{component} is not installed on this node"))?;
+            let result = remove_stale_members(Some(&self.tls.components), &calls, &node, &own).await;
+            result.map_err(|error| chain(&error))
         })
     }
 
-    fn see_off(&self, node: NodeName, leave: Leave) -> Served<'_, Left> {
+    fn decommission(&self, node: NodeName, leave: DecommissionStep) -> PeerFuture<'_, DecommissionProgress> {
         Box::pin(async move {
-            let mut left = Left::default();
-            for calls in self.with_members() {
-                let of = see_off(Some(&self.tls.components), &calls, &node, leave, HOLD).await;
-                let of = of.map_err(|error| chain(&error))?;
-                (left.members, left.workload) = (left.members + of.members, left.workload + of.workload);
+            let mut total = DecommissionProgress::default();
+            for calls in self.all_availability_calls() {
+                let remaining =
+                    decommission_members(Some(&self.tls.components), &calls, &node, leave, DRAIN_WAIT).await;
+                let remaining = remaining.map_err(|error| chain(&error))?;
+                (total.members, total.workload) =
+                    (total.members + remaining.members, total.workload + remaining.workload);
             }
-            Ok(left)
+            Ok(total)
         })
     }
 }

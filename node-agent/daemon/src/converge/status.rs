@@ -5,28 +5,28 @@ use std::fs;
 
 use castrum_agent_core::{NodeMachine, Round, initial_status, resume_status, update_status};
 use castrum_model::names::Digest;
-use castrum_model::status::{GivenUp, NodeStatus};
+use castrum_model::status::{FailedAgentUpdate, NodeStatus};
 use tokio::sync::watch;
 
 use crate::clock::wall_clock;
 use crate::error::chain;
 use crate::host::files::{FileError, make_dir, write_unsynced};
 use crate::identity::Identity;
-use crate::identity::rotation::equipped;
+use crate::identity::rotation::installed_credentials;
 use crate::paths::Paths;
-use crate::self_update::trial::Succession;
+use crate::self_update::trial::SelfUpdateState;
 use crate::state_file::StateFile;
 
 /// The status before the first round. It repeats what the previous agent process reported during the same boot.
-pub fn first_status(identity: &Identity, paths: &Paths, succession: &Succession) -> NodeStatus {
+pub fn first_status(identity: &Identity, paths: &Paths, self_update: &SelfUpdateState) -> NodeStatus {
     let boot_id = fs::read_to_string(paths.at("/proc/sys/kernel/random/boot_id")).unwrap_or_default();
     let (cluster, node, incarnation) =
         (identity.cluster.clone(), identity.node.clone(), identity.incarnation.to_string());
     let initial = NodeStatus {
-        agent: Some(succession.own().clone()),
-        given_up: succession.given_up().cloned(),
+        agent: Some(self_update.own().clone()),
+        failed_agent_update: self_update.failed_update().cloned(),
         certificates: identity.certificates(),
-        credentials: equipped(paths).ok().flatten(),
+        credentials: installed_credentials(paths).ok().flatten(),
         ..initial_status(cluster, node, incarnation, boot_id.trim().to_owned(), wall_clock())
     };
     let last = fs::read(paths.status()).ok().and_then(|text| serde_json::from_slice(&text).ok());
@@ -75,11 +75,11 @@ impl StatusPublisher {
         }
     }
 
-    /// Reports the agent that failed on this node, and the error that delays the next one.
-    pub(super) fn self_update(&mut self, given_up: Option<&GivenUp>, error: Option<String>) {
-        if self.update_error != error || self.status.borrow().given_up.as_ref() != given_up {
+    /// Reports the last failed agent update, and the error that delays the pending one.
+    pub(super) fn self_update(&mut self, failed_update: Option<&FailedAgentUpdate>, error: Option<String>) {
+        if self.update_error != error || self.status.borrow().failed_agent_update.as_ref() != failed_update {
             self.update_error = error;
-            self.publish(|status| status.given_up = given_up.cloned());
+            self.publish(|status| status.failed_agent_update = failed_update.cloned());
         }
     }
 
@@ -98,7 +98,7 @@ impl StatusPublisher {
         self.publish(|status| {
             for (name, progress) in &round.decision.phases {
                 if let Some(previous) = status.components.get(name).filter(|c| c.phase != progress.phase) {
-                    tracing::info!(component = %name, from = %previous.phase, to = %progress.phase, note = progress.note, "phase");
+                    tracing::info!(component = %name, from = %previous.phase, to = %progress.phase, note = progress.note, "component phase changed");
                 }
             }
             machine.write_status(round, status, wall_clock());
@@ -106,14 +106,13 @@ impl StatusPublisher {
     }
 
     fn publish(&self, change: impl FnOnce(&mut NodeStatus)) {
-        let disconnected =
-            self.systemd_disconnected.then(|| "the service manager does not answer".to_owned());
+        let disconnected = self.systemd_disconnected.then(|| "systemd is not responding".to_owned());
         let own = self.manifest_error.clone().or_else(|| self.round_error.clone());
         let problem = own.or(disconnected).or_else(|| self.update_error.clone());
         let changed =
             self.status.send_if_modified(|status| update_status(status, problem, wall_clock(), change));
         if changed && let Err(error) = self.write_file() {
-            tracing::debug!(error = chain(&error), "cannot leave the status for people");
+            tracing::debug!(error = chain(&error), "failed to write the status file");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Counts the workload of a node that is drained: often while there is some, else now and then.
+//! Counts the workloads on a drained node: every second while any remain, and less often afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,84 +12,84 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use crate::error::chain;
-use crate::http::{Ask, request};
+use crate::http::{HttpRequestOptions, request};
 
-const SOON: Duration = Duration::from_secs(1);
-const LATER: Duration = Duration::from_secs(10);
-const TIME: Duration = Duration::from_secs(5);
-const MOST: usize = 1 << 20;
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// What was counted, of which component; `None` if it could not be.
-pub(super) type Counted = (ComponentName, Option<u32>);
+/// A component and its workload count, which is `None` if the query failed.
+pub(super) type WorkloadCount = (ComponentName, Option<u32>);
 
-/// The counts that go on.
+/// Owns the tasks that count workloads, one per component.
 #[derive(Debug)]
-pub(super) struct Workload {
+pub(super) struct WorkloadCounter {
     tls: Arc<ClientConfig>,
-    running: BTreeMap<ComponentName, Running>,
-    tell: mpsc::UnboundedSender<Counted>,
-    told: mpsc::UnboundedReceiver<Counted>,
+    running: BTreeMap<ComponentName, CounterTask>,
+    sender: mpsc::UnboundedSender<WorkloadCount>,
+    receiver: mpsc::UnboundedReceiver<WorkloadCount>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct CounterTask {
     task: AbortHandle,
-    /// What was counted last, if it could be.
+    /// The latest count, if the query succeeded.
     last: Option<u32>,
-    /// Whether it was tried.
+    /// Whether at least one query has finished.
     tried: bool,
 }
 
-impl Drop for Running {
+impl Drop for CounterTask {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Workload {
+impl WorkloadCounter {
     pub(super) fn new(tls: Arc<ClientConfig>) -> Self {
-        let (tell, told) = mpsc::unbounded_channel();
-        Self { tls, running: BTreeMap::new(), tell, told }
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self { tls, running: BTreeMap::new(), sender, receiver }
     }
 
-    /// Counts for these components, and for no others.
-    pub(super) fn sync(&mut self, due: &BTreeMap<&ComponentName, &Call>) {
-        self.running.retain(|name, _| due.contains_key(name));
-        for (name, call) in due {
+    /// Runs a counting task for exactly the given components.
+    pub(super) fn sync(&mut self, components: &BTreeMap<&ComponentName, &Call>) {
+        self.running.retain(|name, _| components.contains_key(name));
+        for (name, call) in components {
             if !self.running.contains_key(*name) {
                 let count =
-                    keep_counting((*name).clone(), (*call).clone(), self.tls.clone(), self.tell.clone());
+                    keep_counting((*name).clone(), (*call).clone(), self.tls.clone(), self.sender.clone());
                 let task = tokio::spawn(count).abort_handle();
-                self.running.insert((*name).clone(), Running { task, last: None, tried: false });
+                self.running.insert((*name).clone(), CounterTask { task, last: None, tried: false });
             }
         }
     }
 
-    /// Waits until something was counted.
-    pub(super) async fn counted(&mut self) -> Counted {
-        match self.told.recv().await {
+    /// Waits for the next count.
+    pub(super) async fn next_count(&mut self) -> WorkloadCount {
+        match self.receiver.recv().await {
             Some(counted) => counted,
-            // Cannot be: this end holds a sender itself.
+            // Unreachable, because `self` holds a sender.
             None => std::future::pending().await,
         }
     }
 
-    /// Takes note of a count.
-    pub(super) fn note(&mut self, component: &ComponentName, count: Option<u32>) {
+    /// Records a count.
+    pub(super) fn record(&mut self, component: &ComponentName, count: Option<u32>) {
         if let Some(running) = self.running.get_mut(component) {
             if running.last != count {
-                tracing::info!(%component, count, "workload");
+                tracing::info!(%component, count, "workload count changed");
             }
             (running.last, running.tried) = (count, true);
         }
     }
 
-    /// How much workload of a component runs here, where that is counted.
-    pub(super) fn of(&self, component: &ComponentName) -> Option<u32> {
+    /// Returns the latest workload count of a component, if there is one.
+    pub(super) fn latest(&self, component: &ComponentName) -> Option<u32> {
         self.running.get(component)?.last
     }
 
-    /// Whether something was not counted yet.
+    /// Whether any task has not finished its first query.
     pub(super) fn is_pending(&self) -> bool {
         self.running.values().any(|running| !running.tried)
     }
@@ -99,12 +99,12 @@ async fn keep_counting(
     component: ComponentName,
     call: Call,
     tls: Arc<ClientConfig>,
-    tell: mpsc::UnboundedSender<Counted>,
+    sender: mpsc::UnboundedSender<WorkloadCount>,
 ) {
     loop {
         let count = count(&tls, &call).await;
-        let pause = if count == Some(0) { LATER } else { SOON };
-        if tell.send((component.clone(), count)).is_err() {
+        let pause = if count == Some(0) { IDLE_INTERVAL } else { BUSY_INTERVAL };
+        if sender.send((component.clone(), count)).is_err() {
             return;
         }
         tokio::time::sleep(pause).await;
@@ -112,17 +112,22 @@ async fn keep_counting(
 }
 
 async fn count(tls: &Arc<ClientConfig>, call: &Call) -> Option<u32> {
-    let ask = Ask { method: &call.method, body: call.body.as_ref(), timeout: TIME, cap: MOST };
-    let answer = match request(Some(tls), &call.target, ask).await {
-        Ok(answer) => answer,
+    let options = HttpRequestOptions {
+        method: &call.method,
+        body: call.body.as_ref(),
+        timeout: CALL_TIMEOUT,
+        max_bytes: MAX_RESPONSE_BYTES,
+    };
+    let response = match request(Some(tls), &call.target, options).await {
+        Ok(response) => response,
         Err(error) => {
-            tracing::debug!(error = chain(&error), "cannot count the workload");
+            tracing::debug!(error = chain(&error), "failed to count workloads");
             return None;
         }
     };
-    if answer.status != 200 {
+    if response.status != 200 {
         return None;
     }
-    let list: Vec<Value> = serde_json::from_slice(&answer.body).ok()?;
+    let list: Vec<Value> = serde_json::from_slice(&response.body).ok()?;
     u32::try_from(list.len()).ok()
 }

@@ -8,69 +8,69 @@ use std::path::{Component, Path, PathBuf};
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
 
-/// What could not be done with a file.
+/// A failed file operation, with its path.
 #[derive(Debug, thiserror::Error)]
-#[error("{what} `{}`", path.display())]
+#[error("failed to {operation} `{}`", path.display())]
 pub struct FileError {
-    what: &'static str,
+    operation: &'static str,
     path: PathBuf,
     source: io::Error,
 }
 
 impl FileError {
     /// For use with `map_err`.
-    pub(crate) fn of(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
+    pub(crate) fn context(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
-        move |source| Self { what, path, source }
+        move |source| Self { operation, path, source }
     }
 }
 
-/// The content of a file; `None` if it is not there.
-pub(crate) fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
+/// Reads a file, or returns `None` if it does not exist.
+pub(crate) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     match fs::read(path) {
         Ok(content) => Ok(Some(content)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(FileError::of("read", path)(error)),
+        Err(error) => Err(FileError::context("read", path)(error)),
     }
 }
 
 /// Replaces a file atomically and durably, and creates its parent directories.
-pub(crate) fn write_whole(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
+pub(crate) fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     make_dir(parent(path))?;
-    let temporary = beside(path);
+    let temporary = temporary_sibling(path);
     write_synced(&temporary, content, mode)?;
     rename_synced(&temporary, path)
 }
 
 /// Replaces a file atomically without waiting for the disk. A power loss may leave the file damaged.
 pub(crate) fn write_unsynced(path: &Path, content: &[u8]) -> Result<(), FileError> {
-    let temporary = beside(path);
-    fs::write(&temporary, content).map_err(FileError::of("write", &temporary))?;
-    fs::rename(&temporary, path).map_err(FileError::of("replace", path))
+    let temporary = temporary_sibling(path);
+    fs::write(&temporary, content).map_err(FileError::context("write", &temporary))?;
+    fs::rename(&temporary, path).map_err(FileError::context("replace", path))
 }
 
 /// Writes a file in place and flushes it to the disk.
 pub(crate) fn write_synced(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     let created = File::options().write(true).create(true).truncate(true).mode(mode).open(path);
-    let mut file = created.map_err(FileError::of("create", path))?;
+    let mut file = created.map_err(FileError::context("create", path))?;
     let written = file
         .set_permissions(Permissions::from_mode(mode))
         .and_then(|()| file.write_all(content))
         .and_then(|()| file.sync_all());
-    written.map_err(FileError::of("write", path))
+    written.map_err(FileError::context("write", path))
 }
 
 /// Renames a file, link or directory, and flushes the new name to the disk.
 pub(crate) fn rename_synced(from: &Path, to: &Path) -> Result<(), FileError> {
-    fs::rename(from, to).map_err(FileError::of("replace", to))?;
+    fs::rename(from, to).map_err(FileError::context("replace", to))?;
     sync_dir(parent(to))
 }
 
 /// The SHA-256 digest of a file.
 pub(crate) fn digest_of(path: &Path) -> Result<Digest, FileError> {
-    let mut file = File::open(path).map_err(FileError::of("open", path))?;
+    let mut file = File::open(path).map_err(FileError::context("open", path))?;
     let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; 256 * 1024]);
-    while let count @ 1.. = file.read(&mut buffer).map_err(FileError::of("read", path))? {
+    while let count @ 1.. = file.read(&mut buffer).map_err(FileError::context("read", path))? {
         hash.update(&buffer[..count]);
     }
     Ok(finish_digest(hash))
@@ -86,30 +86,30 @@ pub(crate) fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
 
-/// Points a link somewhere else in one step. True if it pointed there already.
+/// Points a symlink at `target` atomically. Returns `true` if it already pointed there.
 pub(crate) fn swap_link(link: &Path, target: &Path) -> Result<bool, FileError> {
     if fs::read_link(link).is_ok_and(|now| now == target) {
         return Ok(true);
     }
     make_dir(parent(link))?;
-    let temporary = beside(link);
+    let temporary = temporary_sibling(link);
     remove(&temporary)?;
-    symlink(target, &temporary).map_err(FileError::of("link", &temporary))?;
+    symlink(target, &temporary).map_err(FileError::context("link", &temporary))?;
     rename_synced(&temporary, link)?;
     Ok(false)
 }
 
-/// Makes a folder with its parents.
+/// Creates a directory and its parents.
 pub(crate) fn make_dir(path: &Path) -> Result<(), FileError> {
-    fs::create_dir_all(path).map_err(FileError::of("create the folder", path))
+    fs::create_dir_all(path).map_err(FileError::context("create the directory", path))
 }
 
-/// Writes a folder's entries through to the disk.
+/// Flushes a directory's entries to the disk.
 pub(crate) fn sync_dir(path: &Path) -> Result<(), FileError> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(FileError::of("sync", path))
+    File::open(path).and_then(|dir| dir.sync_all()).map_err(FileError::context("sync", path))
 }
 
-/// Removes a file, link or folder. One that is not there is removed.
+/// Removes a file, link or directory. A missing path is not an error.
 pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
     let removed = match fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
@@ -117,30 +117,32 @@ pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
         Err(error) => Err(error),
     };
     match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FileError::of("remove", path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(FileError::context("remove", path)(error))
+        }
         _ => Ok(()),
     }
 }
 
-/// Removes a folder so that at no moment a part of it has its name.
-pub(crate) fn remove_whole(path: &Path) -> Result<(), FileError> {
-    let gone = beside(path);
-    remove(&gone)?;
-    match fs::rename(path, &gone) {
+/// Removes a directory atomically, by renaming it before deleting its contents.
+pub(crate) fn remove_atomic(path: &Path) -> Result<(), FileError> {
+    let renamed = temporary_sibling(path);
+    remove(&renamed)?;
+    match fs::rename(path, &renamed) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(FileError::of("remove", path)(error)),
-        Ok(()) => remove(&gone),
+        Err(error) => Err(FileError::context("remove", path)(error)),
+        Ok(()) => remove(&renamed),
     }
 }
 
-/// Removes what an agent that died left half done in `dir`.
+/// Removes the temporary files that a crashed agent left in `dir`.
 pub(crate) fn sweep(dir: &Path) -> Result<(), FileError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(FileError::of("list", dir))?,
+        entries => entries.map_err(FileError::context("list", dir))?,
     };
     for entry in entries {
-        let entry = entry.map_err(FileError::of("list", dir))?;
+        let entry = entry.map_err(FileError::context("list", dir))?;
         if is_temporary(&entry.path()) {
             remove(&entry.path())?;
         }
@@ -150,19 +152,19 @@ pub(crate) fn sweep(dir: &Path) -> Result<(), FileError> {
 
 const TEMPORARY: &str = ".castrum-";
 
-/// Whether `path` is a name made by [`beside`].
+/// Whether `path` was returned by [`temporary_sibling`].
 pub(crate) fn is_temporary(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(TEMPORARY))
 }
 
-/// A name beside `path` for what is not finished yet. [`sweep`] knows it.
-pub(crate) fn beside(path: &Path) -> PathBuf {
+/// Returns a temporary path next to `path`, which [`sweep`] cleans up after a crash.
+pub(crate) fn temporary_sibling(path: &Path) -> PathBuf {
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     path.with_file_name(format!("{TEMPORARY}{name}"))
 }
 
-/// `path` as one that stays below where it is joined to; `None` if it does not.
-pub(crate) fn inside(path: &Path) -> Option<PathBuf> {
+/// Normalizes a relative path. Returns `None` if it is absolute or contains `..`.
+pub(crate) fn safe_relative_path(path: &Path) -> Option<PathBuf> {
     let mut clean = PathBuf::new();
     for part in path.components() {
         match part {
@@ -179,11 +181,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_replaces_the_whole_and_leaves_nothing_beside() {
+    fn atomic_write_replaces_the_file_and_leaves_no_temporary() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b.json");
         for content in ["one", "two, longer"] {
-            write_whole(&path, content.as_bytes(), 0o600).unwrap();
+            write_atomic(&path, content.as_bytes(), 0o600).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), content);
         }
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -191,24 +193,24 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_switched_and_a_folder_removed_in_one_step() {
+    fn link_swap_and_directory_removal_are_idempotent() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("active");
         assert!(!swap_link(&link, Path::new("one")).unwrap());
         assert!(swap_link(&link, Path::new("one")).unwrap());
         assert!(!swap_link(&link, Path::new("two")).unwrap());
         assert_eq!(fs::read_link(&link).unwrap(), Path::new("two"));
-        let folder = dir.path().join("store/etcd-1");
-        fs::create_dir_all(folder.join("bin")).unwrap();
-        remove_whole(&folder).unwrap();
-        remove_whole(&folder).unwrap();
+        let component_dir = dir.path().join("store/etcd-1");
+        fs::create_dir_all(component_dir.join("bin")).unwrap();
+        remove_atomic(&component_dir).unwrap();
+        remove_atomic(&component_dir).unwrap();
         assert_eq!(fs::read_dir(dir.path().join("store")).unwrap().count(), 0);
     }
 
     #[test]
-    fn half_done_things_are_swept_away_and_nothing_else() {
+    fn sweep_removes_only_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
-        fs::create_dir_all(beside(&dir.path().join("etcd-1")).join("bin")).unwrap();
+        fs::create_dir_all(temporary_sibling(&dir.path().join("etcd-1")).join("bin")).unwrap();
         fs::create_dir_all(dir.path().join("etcd-2")).unwrap();
         sweep(dir.path()).unwrap();
         let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
@@ -217,10 +219,10 @@ mod tests {
     }
 
     #[test]
-    fn paths_that_lead_out_are_none() {
-        assert_eq!(inside(Path::new("./a/./b")), Some(PathBuf::from("a/b")));
+    fn escaping_paths_are_rejected() {
+        assert_eq!(safe_relative_path(Path::new("./a/./b")), Some(PathBuf::from("a/b")));
         for bad in ["/a", "../a", "a/../../b", "a/.."] {
-            assert_eq!(inside(Path::new(bad)), None, "{bad}");
+            assert_eq!(safe_relative_path(Path::new(bad)), None, "{bad}");
         }
     }
 }

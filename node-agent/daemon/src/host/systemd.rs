@@ -30,41 +30,41 @@ const UNIT: &str = "org.freedesktop.systemd1.Unit";
 const SERVICE: &str = "org.freedesktop.systemd1.Service";
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
 
-/// A job that takes longer is left to itself; the unit's state tells the rest.
-const JOB_PATIENCE: Duration = Duration::from_secs(20);
+/// How long to wait for a job. A slower job keeps running, and the unit's state shows its result.
+const JOB_TIMEOUT: Duration = Duration::from_secs(20);
 const RECONNECT: Duration = Duration::from_millis(500);
-/// A bus that only restarts is no reason to know less of units that run on meanwhile.
+/// How long unit states stay valid without a connection. Units keep running while the bus restarts.
 const GRACE: Duration = Duration::from_secs(10);
-/// Ended jobs that are remembered, because a job can end before its start is answered.
+/// How many finished jobs are remembered. A job can finish before the call that started it returns.
 const ENDED_JOBS: usize = 64;
 
-/// What the service manager did not do.
+/// Why a systemd operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SystemdError {
-    /// There is no connection to it.
-    #[error("the service manager does not answer")]
-    Silent,
+    /// There is no D-Bus connection to systemd.
+    #[error("systemd is not responding")]
+    Disconnected,
     /// A call failed.
-    #[error("ask the service manager to {what}")]
+    #[error("systemd failed to {operation}")]
     Call {
-        /// What was asked for.
-        what: &'static str,
-        /// What it said.
+        /// The operation, as a verb phrase.
+        operation: &'static str,
+        /// The D-Bus error.
         source: zbus::Error,
     },
-    /// A job ended otherwise than it should.
-    #[error("`{unit}`: the job ended as `{result}`{detail}")]
+    /// A job did not succeed.
+    #[error("the systemd job for `{unit}` finished with result `{result}`{detail}")]
     Job {
         /// The unit.
         unit: String,
         /// The job's result.
         result: String,
-        /// What became of its process.
+        /// How the unit's process ended.
         detail: String,
     },
-    /// A job did not end.
-    #[error("`{unit}`: the job has not ended after {} s", JOB_PATIENCE.as_secs())]
-    Endless {
+    /// A job timed out.
+    #[error("the systemd job for `{unit}` did not finish within {} s", JOB_TIMEOUT.as_secs())]
+    TimedOut {
         /// The unit.
         unit: String,
     },
@@ -86,11 +86,11 @@ struct Inner {
     to_refresh: Notify,
     job_ended: Notify,
     changed: Notify,
-    turn: tokio::sync::Mutex<()>,
+    refresh_lock: tokio::sync::Mutex<()>,
 }
 
 impl Systemd {
-    /// Keeps the connection, until dropped.
+    /// Maintains the connection and the unit states until it is dropped.
     pub async fn run(self) {
         tokio::join!(self.keep_connected(), self.keep_fresh());
     }
@@ -100,7 +100,7 @@ impl Systemd {
         self.inner.changed.notified().await;
     }
 
-    /// Says which components' units are of interest.
+    /// Sets the components whose units are watched.
     pub fn watch(&self, components: BTreeSet<ComponentName>) {
         let mut units = lock(&self.inner.units);
         units.retain(|name, _| components.contains(name));
@@ -113,27 +113,27 @@ impl Systemd {
         self.inner.to_refresh.notify_one();
     }
 
-    /// What is known of a component's unit.
+    /// Returns the last known state of a component's unit.
     pub fn snapshot(&self, component: &ComponentName) -> UnitSnapshot {
         lock(&self.inner.units).get(component).cloned().unwrap_or_default()
     }
 
-    /// Whether what is known of a component's unit was asked for since the connection was made.
+    /// Whether the unit's state was queried over the current connection.
     pub fn is_fresh(&self, component: &ComponentName) -> bool {
         self.is_connected()
             && !lock(&self.inner.stale).contains(component)
             && self.snapshot(component).state != UnitState::Unknown
     }
 
-    /// Whether the service manager answers.
+    /// Whether the agent is connected to systemd.
     pub fn is_connected(&self) -> bool {
         lock(&self.inner.bus).is_some()
     }
 
-    /// Starts a unit; also one that the service manager has given up on.
+    /// Starts a unit, even if it has hit its restart limit.
     pub async fn start(&self, component: &ComponentName) -> Result<(), SystemdError> {
         let unit = unit_name(component);
-        // It fails if there is nothing to reset, which is the usual case.
+        // The call fails if there is nothing to reset, which is the usual case.
         let _: Result<(), SystemdError> = self.call("reset a unit", "ResetFailedUnit", &(&unit,)).await;
         self.job(component, "StartUnit").await
     }
@@ -153,18 +153,18 @@ impl Systemd {
         self.job(component, "StopUnit").await
     }
 
-    /// Lets the service manager read all unit files again.
+    /// Reloads all unit files, like `systemctl daemon-reload`.
     pub async fn reload(&self) -> Result<(), SystemdError> {
-        self.call("read its units again", "Reload", &()).await
+        self.call("reload its unit files", "Reload", &()).await
     }
 
     async fn job(&self, component: &ComponentName, method: &'static str) -> Result<(), SystemdError> {
         let unit = unit_name(component);
         let job: OwnedObjectPath =
             self.call("start, restart, reload or stop a unit", method, &(&unit, "replace")).await?;
-        let ended = tokio::time::timeout(JOB_PATIENCE, self.end_of(job.as_str())).await;
+        let ended = tokio::time::timeout(JOB_TIMEOUT, self.wait_for_job(job.as_str())).await;
         self.refresh(component).await;
-        match ended.map_err(|_| SystemdError::Endless { unit: unit.clone() })??.as_str() {
+        match ended.map_err(|_| SystemdError::TimedOut { unit: unit.clone() })??.as_str() {
             "done" | "skipped" => Ok(()),
             result => {
                 let reloads = method == "ReloadUnit";
@@ -174,14 +174,14 @@ impl Systemd {
         }
     }
 
-    async fn end_of(&self, job: &str) -> Result<String, SystemdError> {
+    async fn wait_for_job(&self, job: &str) -> Result<String, SystemdError> {
         loop {
             let notified = self.inner.job_ended.notified();
             if let Some((_, result)) = lock(&self.inner.ended).iter().find(|(path, _)| path == job) {
                 return Ok(result.clone());
             }
             if !self.is_connected() {
-                return Err(SystemdError::Silent);
+                return Err(SystemdError::Disconnected);
             }
             notified.await;
         }
@@ -201,23 +201,28 @@ impl Systemd {
 
     async fn property(&self, path: &str, interface: &str, name: &str) -> Result<OwnedVariant, SystemdError> {
         let bus = self.bus()?;
-        let failed = |source| SystemdError::Call { what: "tell a property", source };
+        let failed = |source| SystemdError::Call { operation: "return a unit property", source };
         let call = bus.call_method(Some(NAME), path, Some(PROPERTIES), "Get", &(interface, name)).await;
         call.map_err(failed)?.body().deserialize().map_err(failed)
     }
 
-    async fn call<B, R>(&self, what: &'static str, method: &'static str, body: &B) -> Result<R, SystemdError>
+    async fn call<B, R>(
+        &self,
+        operation: &'static str,
+        method: &'static str,
+        body: &B,
+    ) -> Result<R, SystemdError>
     where
         B: Serialize + DynamicType,
         R: DeserializeOwned + Type,
     {
-        let failed = |source| SystemdError::Call { what, source };
-        let answer = self.bus()?.call_method(Some(NAME), ROOT, Some(MANAGER), method, body).await;
-        answer.map_err(failed)?.body().deserialize().map_err(failed)
+        let failed = |source| SystemdError::Call { operation, source };
+        let reply = self.bus()?.call_method(Some(NAME), ROOT, Some(MANAGER), method, body).await;
+        reply.map_err(failed)?.body().deserialize().map_err(failed)
     }
 
     fn bus(&self) -> Result<Connection, SystemdError> {
-        lock(&self.inner.bus).clone().ok_or(SystemdError::Silent)
+        lock(&self.inner.bus).clone().ok_or(SystemdError::Disconnected)
     }
 
     async fn keep_connected(&self) {
@@ -225,20 +230,17 @@ impl Systemd {
         loop {
             match self.connect().await {
                 Ok(signals) => {
-                    tracing::info!("the service manager answers");
+                    tracing::info!("connected to systemd");
                     self.drain(signals).await;
-                    tracing::warn!("the service manager does not answer any more");
+                    tracing::warn!("lost the connection to systemd");
                     self.disconnected();
                     lost = Instant::now();
                 }
                 Err(error) => {
                     if lost.elapsed() > GRACE {
-                        self.forget();
+                        self.invalidate_units();
                     }
-                    tracing::debug!(
-                        error = &error as &dyn std::error::Error,
-                        "no connection to the service manager"
-                    );
+                    tracing::debug!(error = &error as &dyn std::error::Error, "failed to connect to systemd");
                 }
             }
             tokio::time::sleep(RECONNECT).await;
@@ -261,20 +263,20 @@ impl Systemd {
         Ok(select(states, jobs))
     }
 
-    /// Takes signals until the connection ends. It must not wait for anything else.
+    /// Handles signals until the connection closes. It must not await anything else.
     async fn drain(&self, signals: impl futures_util::Stream<Item = zbus::Result<Message>>) {
         let mut signals = std::pin::pin!(signals);
         while let Some(Ok(signal)) = signals.next().await {
             let header = signal.header();
             if header.member().is_some_and(|member| member.as_str() == "JobRemoved") {
-                self.note_job(&signal);
+                self.record_finished_job(&signal);
             } else if let Some(path) = header.path() {
-                self.note_unit(path.as_str());
+                self.mark_unit_dirty(path.as_str());
             }
         }
     }
 
-    fn note_job(&self, signal: &Message) {
+    fn record_finished_job(&self, signal: &Message) {
         let Ok((_, path, _, result)) = signal.body().deserialize::<(u32, OwnedObjectPath, String, String)>()
         else {
             return;
@@ -288,7 +290,7 @@ impl Systemd {
         self.inner.job_ended.notify_waiters();
     }
 
-    fn note_unit(&self, path: &str) {
+    fn mark_unit_dirty(&self, path: &str) {
         let units = lock(&self.inner.units);
         let Some(component) = units.keys().find(|name| unit_path(name) == path) else { return };
         lock(&self.inner.dirty).insert(component.clone());
@@ -302,8 +304,8 @@ impl Systemd {
         self.inner.changed.notify_one();
     }
 
-    /// What was last known of the units is too old.
-    fn forget(&self) {
+    /// Resets all unit states to `Unknown`, because they are too old.
+    fn invalidate_units(&self) {
         let mut units = lock(&self.inner.units);
         if units.values().all(|unit| unit.state == UnitState::Unknown) {
             return;
@@ -326,10 +328,11 @@ impl Systemd {
         }
     }
 
-    /// Asks for a unit's state. One at a time, so that a later answer is never replaced by an earlier one.
+    /// Refreshes a unit's state. Refreshes are serialized so that an older reply never overwrites a newer
+    /// one.
     async fn refresh(&self, component: &ComponentName) {
-        let _turn = self.inner.turn.lock().await;
-        let Ok(fresh) = self.ask(component).await else { return };
+        let _guard = self.inner.refresh_lock.lock().await;
+        let Ok(fresh) = self.query_unit(component).await else { return };
         if lock(&self.inner.stale).remove(component) {
             self.inner.changed.notify_one();
         }
@@ -341,13 +344,13 @@ impl Systemd {
         }
     }
 
-    async fn ask(&self, component: &ComponentName) -> Result<UnitSnapshot, SystemdError> {
+    async fn query_unit(&self, component: &ComponentName) -> Result<UnitSnapshot, SystemdError> {
         let path = unit_path(component);
-        let failed = |source| SystemdError::Call { what: "tell a unit's state", source };
+        let failed = |source| SystemdError::Call { operation: "return a unit's state", source };
         let bus = self.bus()?;
-        let answer = bus.call_method(Some(NAME), path.as_str(), Some(PROPERTIES), "GetAll", &(UNIT,)).await;
-        let answer = answer.map_err(failed)?;
-        let mut all: HashMap<String, OwnedVariant> = answer.body().deserialize().map_err(failed)?;
+        let reply = bus.call_method(Some(NAME), path.as_str(), Some(PROPERTIES), "GetAll", &(UNIT,)).await;
+        let reply = reply.map_err(failed)?;
+        let mut all: HashMap<String, OwnedVariant> = reply.body().deserialize().map_err(failed)?;
         let mut text =
             |name: &str| all.remove(name).and_then(|value| String::try_from(value).ok()).unwrap_or_default();
         let (active, sub) = (text("ActiveState"), text("SubState"));
@@ -360,7 +363,7 @@ impl Systemd {
         let restarts = self.property(&path, SERVICE, "NRestarts").await?;
         Ok(UnitSnapshot {
             state: state_of(&active),
-            words: format!("{active} ({sub})"),
+            description: format!("{active} ({sub})"),
             // Also matches `auto-restart-queued`, `failed-before-auto-restart` and `dead-before-auto-restart`.
             awaits_restart: sub.contains("auto-restart"),
             restarts: u32::try_from(restarts).unwrap_or_default(),
@@ -386,7 +389,8 @@ pub(crate) fn unit_name(component: &ComponentName) -> String {
     format!("castrum-{component}.service")
 }
 
-/// The object path of a component's unit: all but letters and digits are written as `_` and two hexadecimal digits.
+/// Returns the D-Bus object path of a component's unit. Every byte except letters and digits is escaped as
+/// `_` and two hex digits.
 fn unit_path(component: &ComponentName) -> String {
     let escaped: String = unit_name(component)
         .bytes()
@@ -409,12 +413,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_bus_nothing_is_known_and_nothing_is_claimed() {
+    async fn without_a_bus_units_are_unknown_and_calls_fail() {
         let systemd = Systemd::default();
         let etcd: ComponentName = "etcd".parse().unwrap();
         systemd.watch(BTreeSet::from([etcd.clone()]));
         assert_eq!(systemd.snapshot(&etcd).state, UnitState::Unknown);
-        assert!(matches!(systemd.start(&etcd).await, Err(SystemdError::Silent)));
-        assert!(matches!(systemd.reload().await, Err(SystemdError::Silent)));
+        assert!(matches!(systemd.start(&etcd).await, Err(SystemdError::Disconnected)));
+        assert!(matches!(systemd.reload().await, Err(SystemdError::Disconnected)));
     }
 }

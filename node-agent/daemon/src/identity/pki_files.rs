@@ -23,10 +23,10 @@ pub(super) fn read_or_create(
         drop(fs::remove_file(&temporary));
         match linked {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            linked => linked.map_err(FileError::of("write", path))?,
+            linked => linked.map_err(FileError::context("write", path))?,
         }
     }
-    Ok(Zeroizing::new(fs::read(path).map_err(FileError::of("read", path))?))
+    Ok(Zeroizing::new(fs::read(path).map_err(FileError::context("read", path))?))
 }
 
 /// Replaces a world-readable PEM file atomically.

@@ -67,7 +67,8 @@ fn local_pair(identity: &Identity) -> Result<Zeroizing<Vec<u8>>, rcgen::Error> {
 /// trust anchor (RFC 5280, section 6.1), so a throwaway key signs it.
 fn admin_anchor(identity: &Identity) -> Result<String, IdentityError> {
     let ca = webpki::EndEntityCert::try_from(&identity.authorities[0]);
-    let ca = ca.map_err(|source| IdentityError::Certificate { name: "its CA".to_owned(), source })?;
+    let ca =
+        ca.map_err(|source| IdentityError::Certificate { name: "the cluster's CA".to_owned(), source })?;
     let info = ca.subject_public_key_info();
     let key = P256Key(&info[info.len().saturating_sub(P256_POINT)..]);
     let mut params = CertificateParams::default();

@@ -4,15 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::Command;
 
-use castrum_model::preflight::KernelDemand;
+use castrum_model::preflight::KernelRequirement;
 
 use crate::paths::Paths;
 
-/// What the kernel has of `demands`; what cannot be told is left out.
-pub(super) fn look(paths: &Paths, demands: &BTreeSet<KernelDemand>) -> BTreeMap<KernelDemand, u64> {
+/// Measures each kernel requirement. Values that cannot be determined are omitted.
+pub(super) fn measure_kernel(
+    paths: &Paths,
+    requirements: &BTreeSet<KernelRequirement>,
+) -> BTreeMap<KernelRequirement, u64> {
     let kernel = Kernel { paths, release: rustix::system::uname().release().to_string_lossy().into_owned() };
-    let seen = |demand: &KernelDemand| Some((demand.clone(), kernel.value(demand)?));
-    demands.iter().filter_map(seen).collect()
+    let measured = |requirement: &KernelRequirement| Some((requirement.clone(), kernel.value(requirement)?));
+    requirements.iter().filter_map(measured).collect()
 }
 
 struct Kernel<'a> {
@@ -21,17 +24,18 @@ struct Kernel<'a> {
 }
 
 impl Kernel<'_> {
-    fn value(&self, demand: &KernelDemand) -> Option<u64> {
-        match demand {
-            KernelDemand::Filesystem(name) => {
-                let known = fs::read_to_string(self.paths.at("/proc/filesystems")).ok()?;
-                let known = known.lines().any(|line| line.split_ascii_whitespace().next_back() == Some(name));
-                Some(u64::from(known || self.has(name)))
+    fn value(&self, requirement: &KernelRequirement) -> Option<u64> {
+        match requirement {
+            KernelRequirement::Filesystem(name) => {
+                let registered = fs::read_to_string(self.paths.at("/proc/filesystems")).ok()?;
+                let registered =
+                    registered.lines().any(|line| line.split_ascii_whitespace().next_back() == Some(name));
+                Some(u64::from(registered || self.has(name)))
             }
-            KernelDemand::Module(name) => Some(u64::from(self.has(name))),
-            KernelDemand::Sysctl(name, _) => {
+            KernelRequirement::Module(name) => Some(u64::from(self.has(name))),
+            KernelRequirement::Sysctl(name, _) => {
                 let path = self.paths.at(&format!("/proc/sys/{}", name.replace('.', "/")));
-                // Some have several values: the first is the one that is set.
+                // Some sysctls have several values; only the first is compared.
                 fs::read_to_string(path).ok()?.split_ascii_whitespace().next()?.parse().ok()
             }
         }
@@ -43,7 +47,7 @@ impl Kernel<'_> {
             || self.is_configured(name)
     }
 
-    /// Whether it is among the modules of this kernel, or what is built into it.
+    /// Whether the module is listed as built in or loadable for this kernel.
     fn is_listed(&self, name: &str) -> bool {
         let lists = ["modules.builtin", "modules.dep"].map(|list| {
             fs::read_to_string(self.paths.at(&format!("/lib/modules/{}/{list}", self.release)))
@@ -59,15 +63,15 @@ impl Kernel<'_> {
             .any(|line| same(line.split(':').next().unwrap_or_default()))
     }
 
-    /// Whether it was built into the kernel, where that shows its configuration.
+    /// Whether the kernel's build configuration, if available, shows the feature as built in.
     fn is_configured(&self, name: &str) -> bool {
         let option = format!("CONFIG_{}", name.to_ascii_uppercase());
         let built_in = |config: &str| {
-            // File systems have a suffix there.
+            // The options of file systems have an `_FS` suffix.
             config.lines().any(|line| line == format!("{option}=y") || line == format!("{option}_FS=y"))
         };
-        let beside = fs::read_to_string(self.paths.at(&format!("/boot/config-{}", self.release)));
-        if beside.is_ok_and(|config| built_in(&config)) {
+        let boot_config = fs::read_to_string(self.paths.at(&format!("/boot/config-{}", self.release)));
+        if boot_config.is_ok_and(|config| built_in(&config)) {
             return true;
         }
         let unpacked = Command::new("zcat").arg(self.paths.at("/proc/config.gz")).output();
@@ -80,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_place_that_a_kernel_tells_by_is_believed() {
+    fn kernel_features_are_detected_from_every_source() {
         let dir = tempfile::tempdir().unwrap();
         let paths = Paths::new(dir.path());
         let release = rustix::system::uname().release().to_string_lossy().into_owned();
@@ -95,7 +99,7 @@ mod tests {
         put(format!("/lib/modules/{release}/modules.dep"), "kernel/net/nf-nat.ko.xz: kernel/net/core.ko\n");
         put(format!("/boot/config-{release}"), "CONFIG_VXLAN=y\nCONFIG_IP_VS=m\nCONFIG_FUSE_FS=y\n");
         put("/proc/sys/fs/inotify/max_user_instances".into(), "128\n");
-        let demands = [
+        let requirements = [
             ("filesystem:overlay", Some(1)),
             ("filesystem:ext4", Some(1)),
             ("filesystem:fuse", Some(1)),
@@ -109,10 +113,10 @@ mod tests {
             ("sysctl:fs.inotify.max_user_instances>=256", Some(128)),
             ("sysctl:fs.nothing>=1", None),
         ];
-        for (text, value) in demands {
-            let demand: KernelDemand = text.parse().unwrap();
-            let seen = look(&paths, &[demand.clone()].into());
-            assert_eq!(seen.get(&demand).copied(), value, "{text}");
+        for (text, value) in requirements {
+            let requirement: KernelRequirement = text.parse().unwrap();
+            let measured = measure_kernel(&paths, &[requirement.clone()].into());
+            assert_eq!(measured.get(&requirement).copied(), value, "{text}");
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use castrum_model::names::ComponentName;
 use castrum_model::network::{Port, Protocol};
-use castrum_model::preflight::Served;
+use castrum_model::preflight::ServedPort;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::AbortHandle;
@@ -19,130 +19,132 @@ use tokio::time::timeout;
 use crate::host::net::bind_any;
 use crate::sync::lock;
 
-/// How long a port is listened on after it was last asked for.
+/// How long a port stays open after the last request for it.
 const LINGER: Duration = Duration::from_secs(6);
 const TICK: Duration = Duration::from_millis(500);
-/// The first bytes of a datagram, which are sent back: they tell one try from another.
-pub(super) const MARK: usize = 8;
+/// How many leading bytes of a datagram are echoed. They identify the probe.
+pub(super) const NONCE_BYTES: usize = 8;
 
-/// The ports that are listened on for the moment.
+/// Temporary listeners on the ports of components that are not installed yet.
 #[derive(Debug)]
-pub struct Listeners {
-    begun: Instant,
-    /// Until when, in milliseconds from the beginning.
+pub struct ProbeListeners {
+    created: Instant,
+    /// When the listeners close, in milliseconds since `created`.
     until: Arc<AtomicU64>,
     open: Mutex<BTreeMap<Port, (ComponentName, AbortHandle)>>,
 }
 
-impl Default for Listeners {
+impl Default for ProbeListeners {
     fn default() -> Self {
-        Self { begun: Instant::now(), until: Arc::default(), open: Mutex::default() }
+        Self { created: Instant::now(), until: Arc::default(), open: Mutex::default() }
     }
 }
 
-impl Listeners {
-    /// Listens on those of `ports` that are free. Those that are listened on now.
-    pub async fn open(&self, ports: &[Served]) -> BTreeSet<Port> {
-        let until = self.begun.elapsed() + LINGER;
+impl ProbeListeners {
+    /// Listens on each of `ports` that is free, and returns those that are now open.
+    pub async fn open(&self, ports: &[ServedPort]) -> BTreeSet<Port> {
+        let until = self.created.elapsed() + LINGER;
         self.until.store(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
-        let held = self.held();
-        for served in ports.iter().filter(|served| !held.contains(&served.port)) {
-            match self.begin(served.port).await {
+        let listening = self.open_ports();
+        for served in ports.iter().filter(|served| !listening.contains(&served.port)) {
+            match self.listen(served.port).await {
                 Ok(task) => {
                     let entry = (served.component.clone(), task);
                     lock(&self.open).insert(served.port, entry);
                 }
-                Err(error) => tracing::debug!(port = served.port.number, %error, "cannot listen"),
+                Err(error) => {
+                    tracing::debug!(port = served.port.number, %error, "failed to listen on a probe port");
+                }
             }
         }
-        let held = self.held();
-        ports.iter().map(|served| served.port).filter(|port| held.contains(port)).collect()
+        let listening = self.open_ports();
+        ports.iter().map(|served| served.port).filter(|port| listening.contains(port)).collect()
     }
 
-    /// The ports that are listened on now.
-    pub fn held(&self) -> BTreeSet<Port> {
+    /// Returns the ports that are currently open.
+    pub fn open_ports(&self) -> BTreeSet<Port> {
         let mut open = lock(&self.open);
         open.retain(|_, (_, task)| !task.is_finished());
         open.keys().copied().collect()
     }
 
-    /// Lets go of the ports of a component that is about to be started.
+    /// Closes the ports of a component that is about to start.
     pub fn close(&self, component: &ComponentName) {
-        lock(&self.open).retain(|_, (of, task)| {
-            if of == component {
+        lock(&self.open).retain(|_, (owner, task)| {
+            if owner == component {
                 task.abort();
             }
-            of != component
+            owner != component
         });
     }
 
-    async fn begin(&self, port: Port) -> io::Result<AbortHandle> {
-        let (begun, until) = (self.begun, Arc::clone(&self.until));
-        let over = move || begun.elapsed() >= Duration::from_millis(until.load(Ordering::Relaxed));
+    async fn listen(&self, port: Port) -> io::Result<AbortHandle> {
+        let (created, until) = (self.created, Arc::clone(&self.until));
+        let expired = move || created.elapsed() >= Duration::from_millis(until.load(Ordering::Relaxed));
         Ok(match port.protocol {
             Protocol::Tcp => {
-                tokio::spawn(accept(bind_any(port.number, TcpListener::bind).await?, over)).abort_handle()
+                tokio::spawn(accept(bind_any(port.number, TcpListener::bind).await?, expired)).abort_handle()
             }
             Protocol::Udp => {
-                tokio::spawn(echo(bind_any(port.number, UdpSocket::bind).await?, over)).abort_handle()
+                tokio::spawn(echo(bind_any(port.number, UdpSocket::bind).await?, expired)).abort_handle()
             }
         })
     }
 }
 
-async fn accept(listener: TcpListener, over: impl Fn() -> bool) {
-    while !over() {
+async fn accept(listener: TcpListener, expired: impl Fn() -> bool) {
+    while !expired() {
         if let Ok(Ok((stream, _))) = timeout(TICK, listener.accept()).await {
-            tokio::spawn(timeout(TICK, end(stream)));
+            tokio::spawn(timeout(TICK, wait_for_close(stream)));
         }
     }
 }
 
-/// Waits until the other end is done, so that it is the one that closes first.
-async fn end(mut stream: TcpStream) {
+/// Waits for the peer to close first, which keeps this port out of `TIME_WAIT`.
+async fn wait_for_close(mut stream: TcpStream) {
     let mut rest = [0; 16];
-    // Whatever is sent is of no interest.
+    // Any received data is ignored.
     drop(stream.read(&mut rest).await);
 }
 
-async fn echo(socket: UdpSocket, over: impl Fn() -> bool) {
+async fn echo(socket: UdpSocket, expired: impl Fn() -> bool) {
     let mut datagram = vec![0; 64 * 1024];
-    while !over() {
+    while !expired() {
         let Ok(Ok((length, from))) = timeout(TICK, socket.recv_from(&mut datagram)).await else { continue };
-        let mark = &datagram[..length.min(MARK)];
-        // Less comes back than came, so nobody can be flooded by way of this.
-        drop(socket.send_to(mark, from).await);
+        let nonce = &datagram[..length.min(NONCE_BYTES)];
+        // The reply is never larger than the request, so it cannot be used for amplification attacks.
+        drop(socket.send_to(nonce, from).await);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::quiet_port;
     use super::super::reachability::try_port;
+    use super::super::test_port;
     use super::*;
-    use castrum_model::preflight::Reached;
+    use castrum_model::preflight::Reachability;
 
-    fn served(number: u16, protocol: Protocol) -> Served {
+    fn served(number: u16, protocol: Protocol) -> ServedPort {
         let component = "etcd".parse().unwrap();
-        Served { port: Port { number, protocol }, component, from: BTreeSet::new() }
+        ServedPort { port: Port { number, protocol }, component, from: BTreeSet::new() }
     }
 
     #[tokio::test]
-    async fn a_port_answers_until_its_component_is_started() {
-        let tcp = served(quiet_port(0), Protocol::Tcp);
-        let ports = [tcp, served(quiet_port(1), Protocol::Udp)];
+    async fn probe_port_stays_open_until_its_component_starts() {
+        let tcp = served(test_port(0), Protocol::Tcp);
+        let ports = [tcp, served(test_port(1), Protocol::Udp)];
         let here = "127.0.0.1".parse().unwrap();
-        assert_eq!(try_port(here, ports[0].port).await, Reached::Closed);
-        let listeners = Listeners::default();
+        assert_eq!(try_port(here, ports[0].port).await, Reachability::Closed);
+        let listeners = ProbeListeners::default();
         assert_eq!(listeners.open(&ports).await, ports.iter().map(|served| served.port).collect());
         for served in &ports {
-            assert_eq!(try_port(here, served.port).await, Reached::Open);
+            assert_eq!(try_port(here, served.port).await, Reachability::Open);
         }
         listeners.close(&"other".parse().unwrap());
-        assert_eq!(listeners.held().len(), 2);
+        assert_eq!(listeners.open_ports().len(), 2);
         listeners.close(&"etcd".parse().unwrap());
-        assert!(listeners.held().is_empty());
-        // Whoever is told to let go does so as soon as it is its turn.
+        assert!(listeners.open_ports().is_empty());
+        // An aborted task releases its socket only when the runtime next schedules it.
         for _ in 0..100 {
             let tcp = TcpListener::bind((std::net::Ipv6Addr::UNSPECIFIED, ports[0].port.number)).await;
             let udp = UdpSocket::bind((std::net::Ipv6Addr::UNSPECIFIED, ports[1].port.number)).await;
@@ -155,9 +157,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_that_somebody_holds_is_not_listened_on() {
-        let held = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = served(held.local_addr().unwrap().port(), Protocol::Tcp);
-        assert!(Listeners::default().open(&[port]).await.is_empty());
+    async fn occupied_port_is_not_opened() {
+        let occupied = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = served(occupied.local_addr().unwrap().port(), Protocol::Tcp);
+        assert!(ProbeListeners::default().open(&[port]).await.is_empty());
     }
 }

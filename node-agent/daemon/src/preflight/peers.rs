@@ -11,59 +11,60 @@ use std::time::{Duration, Instant};
 use castrum_model::manifest::Peer;
 use castrum_model::names::{NodeName, Role};
 use castrum_model::network::{Port, Protocol};
-use castrum_model::preflight::{Demands, PeerSeen, Reached, Served};
-use castrum_model::wire::{Probe, Probed};
+use castrum_model::preflight::{PeerMeasurement, Reachability, Requirements, ServedPort};
+use castrum_model::wire::{ProbeRequest, ProbeResponse};
 use futures_util::future::{join, join_all};
 use hyper::{Method, StatusCode};
 
-use super::Listeners;
-use super::reachability::{passes, try_port};
+use super::ProbeListeners;
+use super::reachability::{mtu_passes, try_port};
 use crate::client::Call;
 use crate::clock::wall_clock;
 use crate::cluster::Cluster;
 use crate::error::chain;
 use crate::http::HttpError;
 
-/// So many nodes are asked beside the masters, of which there are few.
-const PEERS: usize = 16;
-/// Trying ports that are blocked takes some seconds.
-const PROBE: Duration = Duration::from_secs(8);
-const CAP: usize = 256 * 1024;
+/// How many nodes are probed in addition to the masters.
+const SAMPLE_SIZE: usize = 16;
+/// The timeout for a probe request. Testing blocked ports takes several seconds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 
-/// What is between this node and others.
-pub(crate) async fn look(
+/// Tests connectivity and clock skew between this node and a sample of its peers.
+pub(crate) async fn probe_peers(
     cluster: &Cluster,
-    listeners: &Listeners,
-    demands: &Demands,
-) -> BTreeMap<NodeName, PeerSeen> {
-    let peers = chosen(cluster, cluster.nodes().await);
+    listeners: &ProbeListeners,
+    requirements: &Requirements,
+) -> BTreeMap<NodeName, PeerMeasurement> {
+    let peers = select_peers(cluster, cluster.nodes().await);
     if peers.is_empty() {
         return BTreeMap::new();
     }
-    listeners.open(&demands.ports).await;
-    let looks = peers
+    listeners.open(&requirements.ports).await;
+    let probes = peers
         .iter()
-        .map(|peer| async move { Some((peer.name.clone(), look_at(cluster, demands, peer).await?)) });
-    join_all(looks).await.into_iter().flatten().collect()
+        .map(|peer| async move { Some((peer.name.clone(), probe_peer(cluster, requirements, peer).await?)) });
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// The masters, and of the others those that follow this node by name: so each node is chosen by as many.
-fn chosen(cluster: &Cluster, nodes: BTreeMap<NodeName, IpAddr>) -> Vec<Peer> {
+/// Selects the masters and the nodes that follow this node by name, so that every node is probed equally
+/// often.
+fn select_peers(cluster: &Cluster, nodes: BTreeMap<NodeName, IpAddr>) -> Vec<Peer> {
     let masters: Vec<NodeName> = cluster.masters.all().into_iter().map(|master| master.name).collect();
     let (after, before): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|(name, _)| *name > cluster.node);
     let ring = after.into_iter().chain(before).map(|(name, address)| Peer { name, address });
     let (masters, others): (Vec<_>, Vec<_>) = ring.partition(|peer| masters.contains(&peer.name));
-    masters.into_iter().chain(others.into_iter().take(PEERS)).collect()
+    masters.into_iter().chain(others.into_iter().take(SAMPLE_SIZE)).collect()
 }
 
-/// What is between this node and one other; nothing where that one cannot take part.
-async fn look_at(cluster: &Cluster, demands: &Demands, peer: &Peer) -> Option<PeerSeen> {
-    let probe = Probe { serves: demands.ports.clone(), mtu: demands.mtu };
-    let call = Call::with_body(Method::POST, "/v1/probe", &probe, PROBE).limit(CAP);
-    let (asked_at, began) = (wall_clock(), Instant::now());
-    let probed: Probed = match cluster.client.json(peer, call).await {
+/// Probes one peer. Returns `None` if the peer cannot take part.
+async fn probe_peer(cluster: &Cluster, requirements: &Requirements, peer: &Peer) -> Option<PeerMeasurement> {
+    let probe = ProbeRequest { ports: requirements.ports.clone(), mtu: requirements.mtu };
+    let call = Call::with_body(Method::POST, "/v1/probe", &probe, PROBE_TIMEOUT).limit(MAX_RESPONSE_BYTES);
+    let (requested_at, began) = (wall_clock(), Instant::now());
+    let probed: ProbeResponse = match cluster.client.json(peer, call).await {
         Ok(probed) => probed,
-        // It has no manifest yet, and asks us when it has; or it is of an earlier version.
+        // The peer runs an older version, or has no manifest yet and will probe this node once it does.
         Err(HttpError::Status { status, .. })
             if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND]
                 .iter()
@@ -71,17 +72,19 @@ async fn look_at(cluster: &Cluster, demands: &Demands, peer: &Peer) -> Option<Pe
         {
             return None;
         }
-        Err(error) => return Some(PeerSeen { silent: Some(chain(&error)), ..PeerSeen::default() }),
+        Err(error) => {
+            return Some(PeerMeasurement { agent_error: Some(chain(&error)), ..PeerMeasurement::default() });
+        }
     };
-    tracing::debug!(peer = %peer.name, ms = began.elapsed().as_millis(), "a peer has tried our ports");
-    let (there, full_there) = try_all(peer.address, &probed.serves, demands.mtu).await;
-    Some(PeerSeen {
-        silent: None,
-        ahead_ms: difference(probed.at.0, asked_at.0),
-        there,
-        here: probed.seen.into_iter().collect(),
-        full_there,
-        full_here: probed.full,
+    tracing::debug!(peer = %peer.name, ms = began.elapsed().as_millis(), "a peer tested this node's ports");
+    let (there, full_there) = probe_ports(peer.address, &probed.ports, requirements.mtu).await;
+    Some(PeerMeasurement {
+        agent_error: None,
+        ahead_ms: difference(probed.at.0, requested_at.0),
+        outbound: there,
+        inbound: probed.results.into_iter().collect(),
+        mtu_outbound: full_there,
+        mtu_inbound: probed.mtu_ok,
     })
 }
 
@@ -89,97 +92,103 @@ fn difference(there: u64, here: u64) -> i64 {
     i64::try_from(there).unwrap_or(i64::MAX).saturating_sub(i64::try_from(here).unwrap_or(i64::MAX))
 }
 
-/// What becomes of trying ports, each with whether an agent listens on it for the moment.
-async fn try_all(
+/// Tests each port, and the MTU. The flag on a port says whether an agent is listening on it for the probe.
+async fn probe_ports(
     address: IpAddr,
     ports: &[(Port, bool)],
     mtu: u32,
-) -> (BTreeMap<Port, Reached>, Option<bool>) {
-    // A component does not send back what is no word of its own.
+) -> (BTreeMap<Port, Reachability>, Option<bool>) {
+    // Only an agent's listener echoes UDP probes; a real component ignores them.
     let open = ports.iter().filter(|(port, listens)| *listens || port.protocol == Protocol::Tcp);
-    let looks = open.map(|(port, listens)| async move {
+    let probes = open.map(|(port, listens)| async move {
         match try_port(address, *port).await {
-            // The agent there said that it listens; who answers in its stead?
-            Reached::Closed if *listens => (*port, Reached::Blocked("refused on the way".to_owned())),
+            // The peer is listening, so a firewall must have refused the connection.
+            Reachability::Closed if *listens => {
+                (*port, Reachability::Blocked("rejected by a firewall".to_owned()))
+            }
             reached => (*port, reached),
         }
     });
     let echoes = ports.iter().find(|(port, listens)| *listens && port.protocol == Protocol::Udp);
-    let full = async {
+    let mtu_ok = async {
         match echoes {
-            Some((port, _)) if mtu > 0 => Some(passes(address, port.number, mtu).await),
+            Some((port, _)) if mtu > 0 => Some(mtu_passes(address, port.number, mtu).await),
             _ => None,
         }
     };
-    let (tried, full) = join(join_all(looks), full).await;
-    let tried: BTreeMap<Port, Reached> = tried.into_iter().collect();
-    // What is blocked says nothing of sizes.
-    let blocked = echoes.is_some_and(|(port, _)| matches!(tried.get(port), Some(Reached::Blocked(_))));
-    (tried, full.filter(|_| !blocked))
+    let (tried, mtu_ok) = join(join_all(probes), mtu_ok).await;
+    let tried: BTreeMap<Port, Reachability> = tried.into_iter().collect();
+    // A blocked port gives no information about the MTU.
+    let blocked = echoes.is_some_and(|(port, _)| matches!(tried.get(port), Some(Reachability::Blocked(_))));
+    (tried, mtu_ok.filter(|_| !blocked))
 }
 
 /// Handles a probe from the node at `from`, which has `role`. `own` is the role of this node. With `listeners`, this node
 /// opens its component ports for the caller to test.
-pub(crate) async fn answer(
-    demands: &Demands,
-    listeners: Option<&Listeners>,
+pub(crate) async fn handle_probe(
+    requirements: &Requirements,
+    listeners: Option<&ProbeListeners>,
     own: Role,
     from: IpAddr,
     role: Role,
-    probe: Probe,
-) -> Probed {
+    probe: ProbeRequest,
+) -> ProbeResponse {
     let at = wall_clock();
     let listens = match listeners {
-        Some(listeners) => listeners.open(&demands.ports).await,
+        Some(listeners) => listeners.open(&requirements.ports).await,
         None => BTreeSet::new(),
     };
-    let for_role = |served: &&Served, role: Role| served.from.contains(&role);
-    let asked = demands.ports.iter().filter(|served| for_role(served, role));
-    let serves = asked.map(|served| (served.port, listens.contains(&served.port))).collect();
+    let for_role = |served: &&ServedPort, role: Role| served.from.contains(&role);
+    let visible = requirements.ports.iter().filter(|served| for_role(served, role));
+    let serves = visible.map(|served| (served.port, listens.contains(&served.port))).collect();
     let ports: Vec<(Port, bool)> = probe
-        .serves
+        .ports
         .iter()
         .filter(|served| for_role(served, own))
         .take(64)
         .map(|served| (served.port, true))
         .collect();
-    let (seen, full) = try_all(from, &ports, probe.mtu).await;
-    Probed { at, serves, seen: seen.into_iter().collect(), full }
+    let (results, mtu_ok) = probe_ports(from, &ports, probe.mtu).await;
+    ProbeResponse { at, ports: serves, results: results.into_iter().collect(), mtu_ok }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::quiet_port;
+    use super::super::test_port;
     use super::*;
 
     #[test]
-    fn a_clock_that_is_ahead_of_ours_differs_by_more_than_nothing() {
+    fn clock_skew_is_positive_if_the_peer_is_ahead() {
         assert_eq!([difference(12_000, 10_000), difference(10_000, 12_000)], [2_000, -2_000]);
     }
 
     #[tokio::test]
-    async fn a_port_is_judged_by_who_was_said_to_listen() {
-        let port = |offset, protocol| Port { number: quiet_port(offset), protocol };
+    async fn refused_port_counts_as_blocked_only_if_the_peer_is_listening() {
+        let port = |offset, protocol| Port { number: test_port(offset), protocol };
         let (tcp, udp, closed) = (port(4, Protocol::Tcp), port(5, Protocol::Udp), port(6, Protocol::Tcp));
         let component = || "etcd".parse().unwrap();
-        let served = [tcp, udp].map(|port| Served { port, component: component(), from: Role::ALL.into() });
-        let listeners = Listeners::default();
+        let served =
+            [tcp, udp].map(|port| ServedPort { port, component: component(), from: Role::ALL.into() });
+        let listeners = ProbeListeners::default();
         listeners.open(&served).await;
         let here: IpAddr = [127, 0, 0, 1].into();
 
-        let (seen, full) = try_all(here, &[(tcp, true), (udp, true), (closed, false)], 1500).await;
-        assert_eq!(seen, [(tcp, Reached::Open), (udp, Reached::Open), (closed, Reached::Closed)].into());
-        assert_eq!(full, Some(true));
+        let (results, mtu_ok) = probe_ports(here, &[(tcp, true), (udp, true), (closed, false)], 1500).await;
+        assert_eq!(
+            results,
+            [(tcp, Reachability::Open), (udp, Reachability::Open), (closed, Reachability::Closed)].into()
+        );
+        assert_eq!(mtu_ok, Some(true));
         // No packet is as large as this.
-        let (_, full) = try_all(here, &[(udp, true)], 100_000).await;
-        assert_eq!(full, Some(false));
+        let (_, mtu_ok) = probe_ports(here, &[(udp, true)], 100_000).await;
+        assert_eq!(mtu_ok, Some(false));
 
         listeners.close(&component());
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let (seen, full) = try_all(here, &[(tcp, true), (udp, true)], 1500).await;
-        assert!(seen.values().all(|reached| matches!(reached, Reached::Blocked(_))), "{seen:?}");
-        assert_eq!((seen.len(), full), (2, None), "what is blocked says nothing of sizes");
-        let (seen, full) = try_all(here, &[(tcp, false), (udp, false)], 1500).await;
-        assert_eq!((seen, full), ([(tcp, Reached::Closed)].into(), None));
+        let (results, mtu_ok) = probe_ports(here, &[(tcp, true), (udp, true)], 1500).await;
+        assert!(results.values().all(|reached| matches!(reached, Reachability::Blocked(_))), "{results:?}");
+        assert_eq!((results.len(), mtu_ok), (2, None), "a blocked port gives no MTU result");
+        let (results, mtu_ok) = probe_ports(here, &[(tcp, false), (udp, false)], 1500).await;
+        assert_eq!((results, mtu_ok), ([(tcp, Reachability::Closed)].into(), None));
     }
 }

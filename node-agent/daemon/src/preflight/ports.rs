@@ -9,26 +9,30 @@ use castrum_model::network::{Port, Protocol};
 
 use crate::paths::Paths;
 
-/// Who holds each of `ports` that cannot be listened on, and `None` for each that can. What fails otherwise is left out.
-pub(super) fn look(paths: &Paths, ports: impl Iterator<Item = Port>) -> BTreeMap<Port, Option<String>> {
-    let mut seen = BTreeMap::new();
+/// Maps each port to the process that holds it, or to `None` if it is free. Ports that cannot be tested are
+/// omitted.
+pub(super) fn find_port_holders(
+    paths: &Paths,
+    ports: impl Iterator<Item = Port>,
+) -> BTreeMap<Port, Option<String>> {
+    let mut holders = BTreeMap::new();
     for port in ports {
         match try_listen(port) {
             Ok(()) => {
-                seen.insert(port, None);
+                holders.insert(port, None);
             }
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                seen.insert(port, Some(holder(paths, port)));
+                holders.insert(port, Some(holder(paths, port)));
             }
             Err(error) => {
-                tracing::warn!(port = port.number, %error, "it cannot be told whether a port is free");
+                tracing::warn!(port = port.number, %error, "failed to check whether a port is free");
             }
         }
     }
-    seen
+    holders
 }
 
-/// Listens for a moment on all addresses of both families; of the old one only where the new one is switched off.
+/// Binds the port briefly on all IPv6 and IPv4 addresses, or on IPv4 alone if IPv6 is disabled.
 fn try_listen(port: Port) -> io::Result<()> {
     let try_one = |address: SocketAddr| match port.protocol {
         Protocol::Tcp => TcpListener::bind(address).map(drop),
@@ -38,7 +42,7 @@ fn try_listen(port: Port) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             try_one((Ipv4Addr::UNSPECIFIED, port.number).into())
         }
-        done => done,
+        result => result,
     }
 }
 
@@ -47,24 +51,24 @@ pub(crate) fn is_listened_on(paths: &Paths, port: Port) -> bool {
     !sockets(paths, port).is_empty()
 }
 
-/// The component whose process listens on a TCP port, by the unit that it runs in.
-pub(crate) fn listening(paths: &Paths, port: Port) -> Option<ComponentName> {
+/// Finds the component that listens on a TCP port, from the systemd unit of the process.
+pub(crate) fn listening_component(paths: &Paths, port: Port) -> Option<ComponentName> {
     let unit = |pid: u32| {
         let group = fs::read_to_string(paths.at(&format!("/proc/{pid}/cgroup"))).ok()?;
-        let mut folders = group.split(['/', '\n']);
-        folders.find_map(|name| name.strip_prefix("castrum-")?.strip_suffix(".service")?.parse().ok())
+        let mut segments = group.split(['/', '\n']);
+        segments.find_map(|name| name.strip_prefix("castrum-")?.strip_suffix(".service")?.parse().ok())
     };
     processes_with(paths, &sockets(paths, port)).find_map(unit)
 }
 
-/// The programs that hold a port, with their process ids.
+/// Describes the processes that hold a port, with their IDs.
 fn holder(paths: &Paths, port: Port) -> String {
     let named = |pid: u32| {
         let name = fs::read_to_string(paths.at(&format!("/proc/{pid}/comm"))).unwrap_or_default();
         format!("`{}` (pid {pid})", name.trim())
     };
     let holders: Vec<String> = processes_with(paths, &sockets(paths, port)).map(named).collect();
-    if holders.is_empty() { "a process that cannot be seen from here".to_owned() } else { holders.join(", ") }
+    if holders.is_empty() { "an unknown process".to_owned() } else { holders.join(", ") }
 }
 
 /// The inodes of the sockets that are bound to a port.
@@ -74,13 +78,13 @@ fn sockets(paths: &Paths, port: Port) -> BTreeSet<u64> {
     let tables = [word.to_owned(), format!("{word}6")];
     let texts =
         tables.map(|table| fs::read_to_string(paths.at(&format!("/proc/net/{table}"))).unwrap_or_default());
-    let held = |line: &str| {
+    let parse_inode = |line: &str| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         let number = u16::from_str_radix(words.get(1)?.rsplit(':').next()?, 16).ok()?;
         let bound = port.protocol == Protocol::Udp || *words.get(3)? == LISTENS;
         (number == port.number && bound).then(|| words.get(9)?.parse().ok()).flatten()
     };
-    texts.iter().flat_map(|text| text.lines().skip(1)).filter_map(held).collect()
+    texts.iter().flat_map(|text| text.lines().skip(1)).filter_map(parse_inode).collect()
 }
 
 fn processes_with(paths: &Paths, sockets: &BTreeSet<u64>) -> impl Iterator<Item = u32> {
@@ -99,11 +103,11 @@ fn processes_with(paths: &Paths, sockets: &BTreeSet<u64>) -> impl Iterator<Item 
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::super::quiet_port;
+    use super::super::test_port;
     use super::*;
 
     #[test]
-    fn who_listens_is_known_by_its_unit() {
+    fn listening_component_is_identified_by_its_unit() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -124,31 +128,38 @@ mod tests {
         }
         let paths = Paths::new(root.path());
         let tcp = |number| Port { number, protocol: Protocol::Tcp };
-        assert_eq!(listening(&paths, tcp(7946)).map(|name| name.to_string()).as_deref(), Some("docker"));
-        assert_eq!(listening(&paths, tcp(2377)), None, "a connection is nobody who listens");
+        assert_eq!(
+            listening_component(&paths, tcp(7946)).map(|name| name.to_string()).as_deref(),
+            Some("docker")
+        );
+        assert_eq!(
+            listening_component(&paths, tcp(2377)),
+            None,
+            "an established connection is not a listener"
+        );
     }
 
     #[test]
-    fn a_port_that_is_held_is_said_with_its_holder() {
+    fn occupied_port_is_reported_with_its_process() {
         let paths = Paths::new("/");
-        let tcp = TcpListener::bind(("127.0.0.1", quiet_port(2))).unwrap();
-        let udp = UdpSocket::bind(("127.0.0.1", quiet_port(3))).unwrap();
+        let tcp = TcpListener::bind(("127.0.0.1", test_port(2))).unwrap();
+        let udp = UdpSocket::bind(("127.0.0.1", test_port(3))).unwrap();
         let ports = [
-            Port { number: quiet_port(2), protocol: Protocol::Tcp },
-            Port { number: quiet_port(3), protocol: Protocol::Udp },
+            Port { number: test_port(2), protocol: Protocol::Tcp },
+            Port { number: test_port(3), protocol: Protocol::Udp },
         ];
         let me = format!("(pid {})", std::process::id());
-        let seen = look(&paths, ports.into_iter());
+        let holders = find_port_holders(&paths, ports.into_iter());
         for port in &ports {
-            let holder = seen[port].as_ref().unwrap_or_else(|| panic!("{port:?} is held"));
+            let holder = holders[port].as_ref().unwrap_or_else(|| panic!("{port:?} is held"));
             assert!(holder.contains(&me), "{holder}");
         }
         drop((tcp, udp));
-        // What another test starts in this moment holds all that was open here, until it has become its program.
+        // A child forked by another test inherits these sockets until it calls `exec`.
         let free = BTreeMap::from(ports.map(|port| (port, None)));
         let deadline = Instant::now() + Duration::from_mins(1);
-        while look(&paths, ports.into_iter()) != free {
-            assert!(Instant::now() < deadline, "{:?}", look(&paths, ports.into_iter()));
+        while find_port_holders(&paths, ports.into_iter()) != free {
+            assert!(Instant::now() < deadline, "{:?}", find_port_holders(&paths, ports.into_iter()));
             std::thread::sleep(Duration::from_millis(10));
         }
     }

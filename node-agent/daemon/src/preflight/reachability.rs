@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use castrum_model::network::{Port, Protocol};
-use castrum_model::preflight::Reached;
+use castrum_model::preflight::Reachability;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
@@ -13,40 +13,41 @@ use rustix::net::sockopt::{
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::listeners::MARK;
+use super::listeners::NONCE_BYTES;
 
-/// Long enough for the second packet of a connection whose first was lost.
+/// The connect timeout, long enough for one retransmitted SYN.
 const CONNECT: Duration = Duration::from_millis(2500);
-/// How long one datagram is waited for, and how many are sent.
+/// How long to wait for the echo of one datagram.
 const ECHO: Duration = Duration::from_millis(400);
 const TRIES: usize = 4;
 
-/// What becomes of trying a port.
-pub(super) async fn try_port(address: IpAddr, port: Port) -> Reached {
+/// Tests whether a port is open, closed or blocked.
+pub(super) async fn try_port(address: IpAddr, port: Port) -> Reachability {
     match port.protocol {
         Protocol::Tcp => match timeout(CONNECT, TcpStream::connect((address, port.number))).await {
-            Ok(Ok(_)) => Reached::Open,
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Reached::Closed,
-            Ok(Err(error)) => Reached::Blocked(error.to_string()),
-            Err(_) => Reached::Blocked("no answer".to_owned()),
+            Ok(Ok(_)) => Reachability::Open,
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Reachability::Closed,
+            Ok(Err(error)) => Reachability::Blocked(error.to_string()),
+            Err(_) => Reachability::Blocked("no response".to_owned()),
         },
-        Protocol::Udp => match echoes(address, port.number, MARK).await {
-            Ok(true) => Reached::Open,
-            Ok(false) => Reached::Blocked("no answer".to_owned()),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Reached::Closed,
-            Err(error) => Reached::Blocked(error.to_string()),
+        Protocol::Udp => match echoes(address, port.number, NONCE_BYTES).await {
+            Ok(true) => Reachability::Open,
+            Ok(false) => Reachability::Blocked("no response".to_owned()),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Reachability::Closed,
+            Err(error) => Reachability::Blocked(error.to_string()),
         },
     }
 }
 
-/// Whether packets of `mtu` bytes get to an address unbroken, where somebody sends datagrams back at `port`.
-pub(super) async fn passes(address: IpAddr, port: u16, mtu: u32) -> bool {
-    let heads = if address.is_ipv4() { 28 } else { 48 };
-    let payload = usize::try_from(mtu).unwrap_or_default().saturating_sub(heads).max(MARK);
+/// Whether packets of `mtu` bytes reach `address` unfragmented. Requires an echo listener on `port`.
+pub(super) async fn mtu_passes(address: IpAddr, port: u16, mtu: u32) -> bool {
+    let header_bytes = if address.is_ipv4() { 28 } else { 48 };
+    let payload = usize::try_from(mtu).unwrap_or_default().saturating_sub(header_bytes).max(NONCE_BYTES);
     matches!(echoes(address, port, payload).await, Ok(true))
 }
 
-/// Whether a datagram with so many bytes is sent back, at least the beginning of it. It may not be broken on the way.
+/// Sends a datagram of `length` bytes with fragmentation disabled, and returns whether its first bytes are
+/// echoed.
 async fn echoes(address: IpAddr, port: u16, length: usize) -> io::Result<bool> {
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -57,19 +58,21 @@ async fn echoes(address: IpAddr, port: u16, length: usize) -> io::Result<bool> {
     }
     socket.connect((address, port)).await?;
     let mut datagram = vec![0; length];
-    SystemRandom::new().fill(&mut datagram[..MARK]).map_err(|_| io::Error::other("no random bytes"))?;
+    SystemRandom::new()
+        .fill(&mut datagram[..NONCE_BYTES])
+        .map_err(|_| io::Error::other("failed to generate random bytes"))?;
     for _ in 0..TRIES {
         match socket.send(&datagram).await {
             Ok(_) => {}
-            // Larger than this machine's own interface can send.
+            // The datagram exceeds the MTU of the local interface.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::MSGSIZE.raw_os_error()) => {
                 return Ok(false);
             }
             Err(error) => return Err(error),
         }
-        let mut back = [0; 2 * MARK];
+        let mut back = [0; 2 * NONCE_BYTES];
         match timeout(ECHO, socket.recv(&mut back)).await {
-            Ok(Ok(MARK)) if back[..MARK] == datagram[..MARK] => return Ok(true),
+            Ok(Ok(NONCE_BYTES)) if back[..NONCE_BYTES] == datagram[..NONCE_BYTES] => return Ok(true),
             Ok(Err(error)) => return Err(error),
             Ok(Ok(_)) | Err(_) => {}
         }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-/// The newest change of each thing, in order.
+/// The newest change of each key, in order.
 #[derive(Debug)]
-pub(crate) struct Changes<K> {
+pub(crate) struct ChangeLog<K> {
     newest: u64,
     by_number: BTreeMap<u64, K>,
-    by_thing: BTreeMap<K, u64>,
+    by_key: BTreeMap<K, u64>,
 }
 
-impl<K: Ord + Clone> Changes<K> {
-    /// Nothing yet. `start` must be larger than any number that an earlier life of this process gave, so that who comes
-    /// with such a number is told everything.
+impl<K: Ord + Clone> ChangeLog<K> {
+    /// Creates an empty log. `start` must exceed every number issued by a previous process, so that a client
+    /// with an old cursor receives everything.
     pub(crate) fn new(start: u64) -> Self {
-        Self { newest: start, by_number: BTreeMap::new(), by_thing: BTreeMap::new() }
+        Self { newest: start, by_number: BTreeMap::new(), by_key: BTreeMap::new() }
     }
 
     /// The number of the newest change.
@@ -22,26 +22,26 @@ impl<K: Ord + Clone> Changes<K> {
         self.newest
     }
 
-    /// `thing` changed now.
-    pub(crate) fn touch(&mut self, thing: K) -> u64 {
-        self.forget(&thing);
+    /// Records a change of `key`, and returns its number.
+    pub(crate) fn touch(&mut self, key: K) -> u64 {
+        self.remove(&key);
         self.newest += 1;
-        self.by_number.insert(self.newest, thing.clone());
-        self.by_thing.insert(thing, self.newest);
+        self.by_number.insert(self.newest, key.clone());
+        self.by_key.insert(key, self.newest);
         self.newest
     }
 
-    /// `thing` is nothing to be told any more.
-    pub(crate) fn forget(&mut self, thing: &K) {
-        if let Some(number) = self.by_thing.remove(thing) {
+    /// Removes `key` from the log.
+    pub(crate) fn remove(&mut self, key: &K) {
+        if let Some(number) = self.by_key.remove(key) {
             self.by_number.remove(&number);
         }
     }
 
-    /// What changed after `after`; all, if that is a number that was never given.
+    /// Returns the keys that changed after `after`, or all keys if that number has not been issued.
     pub(crate) fn since(&self, after: u64) -> impl Iterator<Item = &K> {
         let after = if after > self.newest { 0 } else { after };
-        self.by_number.range(after.saturating_add(1)..).map(|(_, thing)| thing)
+        self.by_number.range(after.saturating_add(1)..).map(|(_, key)| key)
     }
 }
 
@@ -50,21 +50,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_newest_change_of_a_thing_is_told() {
-        let mut changes = Changes::new(1000);
+    fn only_the_newest_change_of_a_key_is_listed() {
+        let mut changes = ChangeLog::new(1000);
         let first = changes.touch("a");
         changes.touch("b");
         let last = changes.touch("a");
         assert_eq!(changes.since(0).copied().collect::<Vec<_>>(), ["b", "a"]);
         assert_eq!(changes.since(first).copied().collect::<Vec<_>>(), ["b", "a"]);
         assert_eq!(changes.since(last).count(), 0);
-        changes.forget(&"b");
+        changes.remove(&"b");
         assert_eq!(changes.since(0).copied().collect::<Vec<_>>(), ["a"]);
     }
 
     #[test]
-    fn a_number_of_another_life_gets_everything() {
-        let mut changes = Changes::new(1000);
+    fn cursor_from_another_process_gets_everything() {
+        let mut changes = ChangeLog::new(1000);
         changes.touch("a");
         assert_eq!(changes.since(999).count(), 1);
         assert_eq!(changes.since(u64::MAX).count(), 1);

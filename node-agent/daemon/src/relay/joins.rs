@@ -8,26 +8,27 @@ use std::time::{Duration, Instant};
 
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::trust::JoinRequest;
-use castrum_model::wire::{JoinAnswer, JoinDecision};
+use castrum_model::wire::{JoinDecision, JoinResponse};
 use tokio::sync::watch;
 
-/// How long one that does not ask any more is remembered.
-const REMEMBERED: Duration = Duration::from_mins(1);
-/// How long a decision waits for the one that it is about.
-const KEPT: Duration = Duration::from_mins(10);
-/// Decisions come from the installer only; this is a bound for a cluster that is built at once.
-const DECISIONS: usize = 4096;
-/// What one address may want for one node: the node, and the node again after a restart.
-const AN_ADDRESS: usize = 2;
+/// How long a pending request is kept after its sender stops polling.
+const PENDING_TTL: Duration = Duration::from_mins(1);
+/// How long a decision is kept for its node to fetch.
+const DECISION_TTL: Duration = Duration::from_mins(10);
+/// The limit for stored decisions. Only the CLI sends them, so it is sized for a large cluster that is
+/// created at once.
+const MAX_DECISIONS: usize = 4096;
+/// The limit for pending requests per node and address: the original, and one more after a restart.
+const MAX_PER_ADDRESS: usize = 2;
 
-/// Why somebody cannot even wait.
+/// Why a join request could not be queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum JoinRefusal {
-    /// Too many in all.
-    #[error("too many nodes wait to join")]
+pub(crate) enum JoinQueueError {
+    /// The total limit is reached.
+    #[error("too many pending join requests")]
     Full,
-    /// Too many for this node.
-    #[error("too many others claim to be this node")]
+    /// The limit for this node name is reached.
+    #[error("too many pending join requests for this node name")]
     NodeFull,
 }
 
@@ -36,79 +37,80 @@ type Key = (NodeName, Digest);
 #[derive(Debug)]
 pub(super) struct Joins {
     pending: BTreeMap<Key, Pending>,
-    decided: BTreeMap<Key, (JoinAnswer, Instant)>,
-    most: usize,
-    most_a_node: usize,
+    decided: BTreeMap<Key, (JoinResponse, Instant)>,
+    max_pending: usize,
+    max_per_node: usize,
 }
 
 #[derive(Debug)]
 struct Pending {
     request: JoinRequest,
     from: IpAddr,
-    asked: Instant,
-    answer: watch::Sender<Option<JoinAnswer>>,
+    polled_at: Instant,
+    answer: watch::Sender<Option<JoinResponse>>,
 }
 
-/// What somebody who asks is told.
+/// The state of a join request: decided, or pending with a channel for the decision.
 #[derive(Debug)]
-pub(super) enum Asked {
-    Decided(JoinAnswer),
-    Wait(watch::Receiver<Option<JoinAnswer>>),
+pub(super) enum JoinRequestState {
+    Decided(JoinResponse),
+    Wait(watch::Receiver<Option<JoinResponse>>),
 }
 
 impl Joins {
-    pub(super) fn new(most: usize, most_a_node: usize) -> Self {
-        Self { pending: BTreeMap::new(), decided: BTreeMap::new(), most, most_a_node }
+    pub(super) fn new(max_pending: usize, max_per_node: usize) -> Self {
+        Self { pending: BTreeMap::new(), decided: BTreeMap::new(), max_pending, max_per_node }
     }
 
-    pub(super) fn ask(
+    pub(super) fn submit(
         &mut self,
         request: JoinRequest,
         from: IpAddr,
         now: Instant,
-    ) -> Result<Asked, JoinRefusal> {
+    ) -> Result<JoinRequestState, JoinQueueError> {
         let node = request.statement.node.clone();
         let key = (node.clone(), Digest::of(&request.statement.csr));
         if let Some((answer, _)) = self.decided.get(&key) {
             let answer = answer.clone();
-            // A refusal is told once: when it is asked again, something may have been put right.
-            if matches!(answer, JoinAnswer::Refused { .. }) {
+            // A rejection is delivered only once, because its cause may be fixed before the next request.
+            if matches!(answer, JoinResponse::Refused { .. }) {
                 self.decided.remove(&key);
             }
-            return Ok(Asked::Decided(answer));
+            return Ok(JoinRequestState::Decided(answer));
         }
-        if let Some(known) = self.pending.get_mut(&key) {
-            known.request = request;
-            known.asked = now;
-            return Ok(Asked::Wait(known.answer.subscribe()));
+        if let Some(existing) = self.pending.get_mut(&key) {
+            existing.request = request;
+            existing.polled_at = now;
+            return Ok(JoinRequestState::Wait(existing.answer.subscribe()));
         }
-        let of_node = self.pending.iter().filter(|((other, _), _)| *other == node);
-        let (all, here) =
-            of_node.fold((0, 0), |(all, here), (_, one)| (all + 1, here + usize::from(one.from == from)));
-        if all >= self.most_a_node || here >= AN_ADDRESS {
-            return Err(JoinRefusal::NodeFull);
+        let same_node = self.pending.iter().filter(|((other, _), _)| *other == node);
+        let (all, same_address) = same_node.fold((0, 0), |(all, same_address), (_, one)| {
+            (all + 1, same_address + usize::from(one.from == from))
+        });
+        if all >= self.max_per_node || same_address >= MAX_PER_ADDRESS {
+            return Err(JoinQueueError::NodeFull);
         }
-        if self.pending.len() >= self.most {
-            return Err(JoinRefusal::Full);
+        if self.pending.len() >= self.max_pending {
+            return Err(JoinQueueError::Full);
         }
         let (answer, wait) = watch::channel(None);
-        self.pending.insert(key, Pending { request, from, asked: now, answer });
-        Ok(Asked::Wait(wait))
+        self.pending.insert(key, Pending { request, from, polled_at: now, answer });
+        Ok(JoinRequestState::Wait(wait))
     }
 
     pub(super) fn decide(&mut self, decision: JoinDecision, now: Instant) {
-        if decision.answer == JoinAnswer::Pending {
+        if decision.response == JoinResponse::Pending {
             return;
         }
         let key = (decision.node, decision.csr);
         let waits = self.pending.remove(&key).is_some_and(|pending| {
             let waits = pending.answer.receiver_count() > 0;
-            pending.answer.send_replace(Some(decision.answer.clone()));
+            pending.answer.send_replace(Some(decision.response.clone()));
             waits
         });
-        let told = waits && matches!(decision.answer, JoinAnswer::Refused { .. });
-        if !told && self.decided.len() < DECISIONS {
-            self.decided.insert(key, (decision.answer, now));
+        let delivered = waits && matches!(decision.response, JoinResponse::Refused { .. });
+        if !delivered && self.decided.len() < MAX_DECISIONS {
+            self.decided.insert(key, (decision.response, now));
         }
     }
 
@@ -116,17 +118,18 @@ impl Joins {
         self.pending.get(&(node.clone(), csr.clone())).map(|pending| &pending.request)
     }
 
-    /// Forgets those that do not ask any more, and says which.
+    /// Removes expired decisions and abandoned requests, and returns the keys of the removed requests.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<(NodeName, Digest)> {
-        self.decided.retain(|_, (_, at)| now.saturating_duration_since(*at) < KEPT);
+        self.decided.retain(|_, (_, at)| now.saturating_duration_since(*at) < DECISION_TTL);
         let waits = |pending: &Pending| {
-            pending.answer.receiver_count() > 0 || now.saturating_duration_since(pending.asked) < REMEMBERED
+            pending.answer.receiver_count() > 0
+                || now.saturating_duration_since(pending.polled_at) < PENDING_TTL
         };
-        let gone: Vec<Key> =
+        let expired: Vec<Key> =
             self.pending.iter().filter(|(_, pending)| !waits(pending)).map(|(key, _)| key.clone()).collect();
-        for key in &gone {
+        for key in &expired {
             self.pending.remove(key);
         }
-        gone
+        expired
     }
 }

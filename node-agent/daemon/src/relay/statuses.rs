@@ -9,26 +9,26 @@ use castrum_model::manifest::Peer;
 use castrum_model::names::{Digest, NodeName, Timestamp};
 use castrum_model::status::NodeStatus;
 
-/// Of more holders nobody needs to know.
-const HOLDERS: usize = 16;
-/// A node speaks twice within this time.
+/// The maximum number of nodes that are returned as sources of a blob.
+const MAX_HOLDERS: usize = 16;
+/// How long a status counts as recent. A node sends two heartbeats in this time.
 const FRESH: Duration = Duration::from_secs(11);
 
-/// A machine that was replaced goes on talking.
+/// A status came from a machine that has been replaced.
 #[derive(Debug, thiserror::Error)]
-#[error("a newer machine of this name has reported: {held} is newer than {said}")]
-pub(crate) struct Stale {
-    held: u64,
-    said: u64,
+#[error("this machine was replaced: it has incarnation {reported}, but incarnation {stored} has reported")]
+pub(crate) struct StaleIncarnation {
+    stored: u64,
+    reported: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Statuses {
-    heard: BTreeMap<NodeName, Heard>,
+    latest: BTreeMap<NodeName, StoredStatus>,
 }
 
 #[derive(Debug)]
-struct Heard {
+struct StoredStatus {
     json: Bytes,
     incarnation: u64,
     process: Timestamp,
@@ -39,62 +39,62 @@ struct Heard {
 }
 
 impl Statuses {
-    /// Takes a status and the JSON that it was said in, which may hold more than is understood here; whether it is to be
-    /// told.
-    pub(super) fn hear(
+    /// Stores a status with its original JSON, which may contain unknown fields. Returns whether watchers
+    /// should be notified.
+    pub(super) fn record(
         &mut self,
         status: &NodeStatus,
         json: Bytes,
         from: Option<IpAddr>,
         now: Instant,
-    ) -> Result<bool, Stale> {
-        let said = status.incarnation.parse().unwrap_or_default();
-        if let Some(held) = self.heard.get(&status.node) {
-            if said < held.incarnation {
-                return Err(Stale { held: held.incarnation, said });
+    ) -> Result<bool, StaleIncarnation> {
+        let reported = status.incarnation.parse().unwrap_or_default();
+        if let Some(stored) = self.latest.get(&status.node) {
+            if reported < stored.incarnation {
+                return Err(StaleIncarnation { stored: stored.incarnation, reported });
             }
-            let same_process = said == held.incarnation && status.started_at == held.process;
-            if same_process && status.sequence < held.sequence {
-                // One that was overtaken on another way.
+            let same_process = reported == stored.incarnation && status.started_at == stored.process;
+            if same_process && status.sequence < stored.sequence {
+                // A newer status has already arrived over another connection.
                 return Ok(false);
             }
         }
-        let heard = Heard {
+        let latest = StoredStatus {
             json,
-            incarnation: said,
+            incarnation: reported,
             process: status.started_at,
             sequence: status.sequence,
             blobs: status.blobs.clone(),
             from,
             at: now,
         };
-        self.heard.insert(status.node.clone(), heard);
+        self.latest.insert(status.node.clone(), latest);
         Ok(true)
     }
 
-    /// How old the word of `node` is in milliseconds, and the word.
-    pub(super) fn heard(&self, node: &NodeName, now: Instant) -> Option<(u128, &[u8])> {
-        let heard = self.heard.get(node)?;
-        Some((now.saturating_duration_since(heard.at).as_millis(), &heard.json))
+    /// Returns the age in milliseconds and the JSON of a node's latest status.
+    pub(super) fn latest(&self, node: &NodeName, now: Instant) -> Option<(u128, &[u8])> {
+        let latest = self.latest.get(node)?;
+        Some((now.saturating_duration_since(latest.at).as_millis(), &latest.json))
     }
 
-    /// The nodes that were heard within the last seconds, and where from.
+    /// Returns the nodes that reported recently, with their source addresses.
     pub(super) fn nodes(&self, now: Instant) -> Vec<Peer> {
-        let fresh = self.heard.iter().filter(|(_, heard)| now.saturating_duration_since(heard.at) < FRESH);
-        fresh.filter_map(|(name, heard)| Some(Peer { name: name.clone(), address: heard.from? })).collect()
+        let fresh = self.latest.iter().filter(|(_, latest)| now.saturating_duration_since(latest.at) < FRESH);
+        fresh.filter_map(|(name, latest)| Some(Peer { name: name.clone(), address: latest.from? })).collect()
     }
 
     pub(super) fn holders(&self, digest: &Digest) -> Vec<Peer> {
         let mut all: Vec<Peer> = self
-            .heard
+            .latest
             .iter()
-            .filter(|(_, heard)| heard.blobs.contains(digest))
-            .filter_map(|(name, heard)| Some(Peer { name: name.clone(), address: heard.from? }))
+            .filter(|(_, latest)| latest.blobs.contains(digest))
+            .filter_map(|(name, latest)| Some(Peer { name: name.clone(), address: latest.from? }))
             .collect();
-        // Begin somewhere else each time, so that not all ask the same.
-        let skip = crate::backoff::below(all.len());
+        // Start at a random position to spread the downloads.
+        let skip = crate::backoff::random_below(all.len());
         all.rotate_left(skip);
-        all.truncate(HOLDERS);
+        all.truncate(MAX_HOLDERS);
         all
     }
 }

@@ -5,121 +5,122 @@
 use std::fs;
 use std::path::Path;
 
-use castrum_agent_core::{AgentDue, agent_due};
+use castrum_agent_core::{AgentUpdate, check_agent_update};
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
-use castrum_model::status::GivenUp;
+use castrum_model::status::FailedAgentUpdate;
 
 use crate::host::files::{
-    FileError, digest_of, parent, read_if_there, remove, rename_synced, sync_dir, write_whole,
+    FileError, digest_of, parent, read_if_exists, remove, rename_synced, sync_dir, write_atomic,
 };
 use crate::paths::Paths;
 
-/// How often a successor is started before the agent before it comes back; the unit says the same.
-const STARTS: u32 = 3;
+/// How often a new agent is started before the previous one is restored. The systemd unit has the same limit.
+const MAX_STARTS: u32 = 3;
 
-/// How far one agent after another is on this node.
+/// The self-update state of this node.
 #[derive(Debug)]
-pub struct Succession {
+pub struct SelfUpdateState {
     paths: Paths,
     own: Digest,
     on_trial: bool,
-    given_up: Option<GivenUp>,
+    failed_update: Option<FailedAgentUpdate>,
 }
 
-impl Succession {
-    /// As it was left: what came of a trial that has ended is settled.
+impl SelfUpdateState {
+    /// Loads the state, and finishes any bookkeeping that a previous trial boot left incomplete.
     pub fn open(paths: &Paths) -> Result<Self, FileError> {
-        let own = own_program()?;
-        Self::of(paths, own)
+        let own = running_binary_digest()?;
+        Self::open_as(paths, own)
     }
 
-    fn of(paths: &Paths, own: Digest) -> Result<Self, FileError> {
-        let (trial, refused) = (paths.trial(), paths.given_up());
+    fn open_as(paths: &Paths, own: Digest) -> Result<Self, FileError> {
+        let (trial, failed_path) = (paths.trial(), paths.failed_update());
         let on_trial = match read(&trial)? {
             Some((agent, _)) if agent == own => true,
-            // The one before was put back, and the machine died before that was written down.
-            Some((_, rest)) if rest.parse().is_ok_and(|starts: u32| starts >= STARTS) => {
-                rename_synced(&trial, &refused)?;
+            // The previous binary was restored, but the machine crashed before that was recorded.
+            Some((_, rest)) if rest.parse().is_ok_and(|starts: u32| starts >= MAX_STARTS) => {
+                rename_synced(&trial, &failed_path)?;
                 false
             }
-            // It was not begun with, or somebody brought another program.
+            // The trial boot never started, or another binary was installed.
             Some(_) | None => {
                 remove(&trial)?;
                 false
             }
         };
-        let given_up = read(&refused)?.map(|(agent, rest)| {
+        let failed_update = read(&failed_path)?.map(|(agent, rest)| {
             let starts = format!(
-                "it was started {rest} times and did not come up; see `journalctl -u castrum-agent` on the node"
+                "the new agent failed to come up after {rest} starts; see `journalctl -u castrum-agent` on the node"
             );
             let reason = if rest.parse::<u32>().is_ok() { starts } else { rest };
-            GivenUp { agent, reason }
+            FailedAgentUpdate { agent, reason }
         });
-        Ok(Self { paths: paths.clone(), own, on_trial, given_up })
+        Ok(Self { paths: paths.clone(), own, on_trial, failed_update })
     }
 
-    /// The digest of this agent's program.
+    /// Returns the digest of the running agent binary.
     pub fn own(&self) -> &Digest {
         &self.own
     }
 
-    /// Whether this agent has to show that it comes up.
+    /// Whether this agent is in its trial boot.
     pub fn is_on_trial(&self) -> bool {
         self.on_trial
     }
 
-    /// The agent that was given up here.
-    pub fn given_up(&self) -> Option<&GivenUp> {
-        self.given_up.as_ref()
+    /// Returns the last failed agent update, if any.
+    pub fn failed_update(&self) -> Option<&FailedAgentUpdate> {
+        self.failed_update.as_ref()
     }
 
-    /// What is to be done when a manifest names `wanted`. Once another is wanted, what was given up is forgotten.
-    pub fn due(&mut self, wanted: &Blob) -> Result<Option<Blob>, FileError> {
-        if self.given_up.as_ref().is_some_and(|given_up| given_up.agent != wanted.digest) {
-            remove(&self.paths.given_up())?;
-            self.given_up = None;
+    /// Returns the binary to update to, if `desired` is neither running nor known to fail. A recorded failure
+    /// is cleared once another binary is desired.
+    pub fn needed_update(&mut self, desired: &Blob) -> Result<Option<Blob>, FileError> {
+        if self.failed_update.as_ref().is_some_and(|failed_update| failed_update.agent != desired.digest) {
+            remove(&self.paths.failed_update())?;
+            self.failed_update = None;
         }
-        Ok(match agent_due(wanted, &self.own, self.given_up.as_ref()) {
-            AgentDue::Succession(blob) => Some(blob.clone()),
-            AgentDue::Settled | AgentDue::Resigned(_) => None,
+        Ok(match check_agent_update(desired, &self.own, self.failed_update.as_ref()) {
+            AgentUpdate::Required(blob) => Some(blob.clone()),
+            AgentUpdate::UpToDate | AgentUpdate::Failed(_) => None,
         })
     }
 
-    /// Gives an agent up.
-    pub fn give_up(&mut self, given_up: GivenUp) -> Result<(), FileError> {
-        let line = format!("{} {}\n", given_up.agent, given_up.reason);
-        self.given_up = Some(given_up);
-        write_whole(&self.paths.given_up(), line.as_bytes(), 0o600)
+    /// Records a failed agent update.
+    pub fn record_failure(&mut self, failed_update: FailedAgentUpdate) -> Result<(), FileError> {
+        let line = format!("{} {}\n", failed_update.agent, failed_update.reason);
+        self.failed_update = Some(failed_update);
+        write_atomic(&self.paths.failed_update(), line.as_bytes(), 0o600)
     }
 }
 
-/// The program on trial has come up.
+/// Ends the trial boot successfully.
 pub fn pass(paths: &Paths) -> Result<(), FileError> {
     let trial = paths.trial();
     remove(&trial)?;
     sync_dir(parent(&trial))
 }
 
-/// Keeps the present program, begins the trial of the next, and gives that its name: the next start of the service is its
-/// first.
+/// Keeps the current binary for rollback, records the trial boot, and moves the new binary into place. The
+/// next start of the service runs it.
 pub fn begin(paths: &Paths, agent: &Digest) -> Result<(), FileError> {
-    let (program, previous) = (paths.program(), paths.previous_program());
+    let (binary, previous) = (paths.binary(), paths.previous_binary());
     remove(&previous)?;
-    fs::hard_link(&program, &previous).map_err(FileError::of("keep", &program))?;
+    fs::hard_link(&binary, &previous).map_err(FileError::context("keep", &binary))?;
     sync_dir(parent(&previous))?;
-    write_whole(&paths.trial(), format!("{agent} 0\n").as_bytes(), 0o600)?;
-    rename_synced(&paths.next_program(), &program)
+    write_atomic(&paths.trial(), format!("{agent} 0\n").as_bytes(), 0o600)?;
+    rename_synced(&paths.next_binary(), &binary)
 }
 
-/// The digest of the program that runs.
-pub fn own_program() -> Result<Digest, FileError> {
+/// Returns the digest of the running binary.
+pub fn running_binary_digest() -> Result<Digest, FileError> {
     digest_of(Path::new("/proc/self/exe"))
 }
 
-/// The digest and the rest of a file's line. One that a power cut tore is as good as none.
+/// Reads the digest and the rest of a one-line file. A file corrupted by a power loss counts as missing.
 fn read(path: &Path) -> Result<Option<(Digest, String)>, FileError> {
-    let Some(text) = read_if_there(path)? else { return Ok(None) };
+    let Some(text) = read_if_exists(path)? else { return Ok(None) };
     let text = String::from_utf8_lossy(&text);
     let line = text.trim().split_once(' ');
     Ok(line.and_then(|(agent, rest)| Some((agent.parse().ok()?, rest.to_owned()))))

@@ -38,7 +38,7 @@ impl Cluster {
     }
 
     fn path(&self) -> PathBuf {
-        self.dir.path().join("var/lib/castrum/ledger.json")
+        self.dir.path().join("var/lib/castrum/state.json")
     }
 
     fn manifest(&self, node: &str, generation: u64, name: &str) -> SignedManifest {
@@ -58,16 +58,16 @@ impl Cluster {
             masters: Vec::new(),
             preflight: None,
             incarnation: machine.map(str::to_owned),
-            excused: std::collections::BTreeSet::new(),
+            failed_peers: std::collections::BTreeSet::new(),
             authorized_keys: Vec::new(),
-            probation: None,
-            orders: std::collections::BTreeMap::new(),
-            recall: std::collections::BTreeMap::new(),
+            bake: None,
+            member_operations: std::collections::BTreeMap::new(),
+            batch_rollback: std::collections::BTreeMap::new(),
             availability: castrum_model::availability::Availability::Active,
             credentials: None,
             components: Vec::new(),
         }
-        .sealed();
+        .with_digest();
         let text = serde_json::to_string(&manifest).unwrap();
         self.sign(SignedManifest {
             node: manifest.node,
@@ -83,14 +83,14 @@ impl Cluster {
         SignedManifest { signature: STANDARD.encode(signature), ..signed }
     }
 
-    /// The same with something in it that this agent does not understand.
-    fn later(&self, signed: SignedManifest) -> SignedManifest {
+    /// Adds a field that this agent does not know, and signs the manifest again.
+    fn with_unknown_field(&self, signed: SignedManifest) -> SignedManifest {
         let manifest = signed.manifest.replacen('{', "{\"tides\":1,", 1);
         self.sign(SignedManifest { manifest, ..signed })
     }
 }
 
-fn refused(result: Result<bool, Rejection<StateFile>>) -> String {
+fn rejection_kind(result: Result<bool, Rejection<StateFile>>) -> String {
     match result {
         Err(Rejection::Unverified(_)) => "unverified".into(),
         Err(Rejection::OtherNode(_)) => "other node".into(),
@@ -102,7 +102,7 @@ fn refused(result: Result<bool, Rejection<StateFile>>) -> String {
 }
 
 #[test]
-fn generations_only_grow_also_over_a_restart() {
+fn older_generations_are_rejected_even_after_a_restart() {
     let cluster = Cluster::new();
     let identity = cluster.identity();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
@@ -110,10 +110,13 @@ fn generations_only_grow_also_over_a_restart() {
     for _ in 0..2 {
         assert!(
             !machine.accept(cluster.manifest("agents-1", 2, "demo"), NOW).unwrap(),
-            "the same is nothing new"
+            "the same manifest is not new"
         );
-        assert_eq!(refused(machine.accept(cluster.manifest("agents-1", 1, "demo"), NOW)), "older");
-        assert_eq!(refused(machine.accept(cluster.manifest("agents-1", 2, "other"), NOW)), "other content");
+        assert_eq!(rejection_kind(machine.accept(cluster.manifest("agents-1", 1, "demo"), NOW)), "older");
+        assert_eq!(
+            rejection_kind(machine.accept(cluster.manifest("agents-1", 2, "other"), NOW)),
+            "other content"
+        );
         machine = StateFile::open(&cluster.path(), &identity).unwrap();
     }
     assert!(machine.accept(cluster.manifest("agents-1", 3, "other"), NOW).unwrap());
@@ -121,91 +124,101 @@ fn generations_only_grow_also_over_a_restart() {
 }
 
 #[test]
-fn what_is_for_another_machine_of_the_name_is_passed_over_and_does_not_bind() {
+fn manifest_for_another_incarnation_is_ignored() {
     let cluster = Cluster::new();
     let identity = cluster.identity();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
     let offered = |generation, incarnation| cluster.manifest_for("agents-1", incarnation, generation, "demo");
     for incarnation in ["0", "2", "01", ""] {
-        assert_eq!(refused(machine.accept(offered(5, Some(incarnation)), NOW)), "other machine");
+        assert_eq!(rejection_kind(machine.accept(offered(5, Some(incarnation)), NOW)), "other machine");
     }
     assert!(machine.manifest().is_none() && !cluster.path().exists());
-    assert!(machine.accept(offered(2, Some("1")), NOW).unwrap(), "what is for this one");
-    assert!(machine.accept(offered(3, None), NOW).unwrap(), "what is for any");
+    assert!(
+        machine.accept(offered(2, Some("1")), NOW).unwrap(),
+        "a manifest for this incarnation is accepted"
+    );
+    assert!(machine.accept(offered(3, None), NOW).unwrap(), "a manifest for any incarnation is accepted");
 }
 
 #[test]
-fn what_a_later_agent_took_up_is_kept_and_binds_this_one() {
+fn manifest_stored_by_a_newer_agent_still_blocks_older_generations() {
     let cluster = Cluster::new();
     let identity = cluster.identity();
-    let held = cluster.later(cluster.manifest("agents-1", 5, "demo"));
-    let ledger = serde_json::json!({
-        "format_version": 1, "manifest": held, "units_loaded": null, "tides": 1,
+    let stored = cluster.with_unknown_field(cluster.manifest("agents-1", 5, "demo"));
+    let state = serde_json::json!({
+        "format_version": 1, "manifest": stored, "units_loaded": null, "tides": 1,
         "components": { "etcd": { "wave": 1, "applied": null, "started": null, "intent": null, "member": false,
-            "settled": null, "moon": "full" } },
+            "healthy_with": null, "moon": "full" } },
     });
-    std::fs::write(cluster.path(), ledger.to_string()).unwrap();
+    std::fs::write(cluster.path(), state.to_string()).unwrap();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
     assert!(machine.manifest().is_none() && machine.state().components.len() == 1);
-    assert_eq!(refused(machine.accept(held, NOW)), "unverified", "it is not understood");
-    assert_eq!(refused(machine.accept(cluster.manifest("agents-1", 4, "demo"), NOW)), "older");
-    assert_eq!(refused(machine.accept(cluster.manifest("agents-1", 5, "other"), NOW)), "other content");
+    assert_eq!(
+        rejection_kind(machine.accept(stored, NOW)),
+        "unverified",
+        "the manifest has an unknown field"
+    );
+    assert_eq!(rejection_kind(machine.accept(cluster.manifest("agents-1", 4, "demo"), NOW)), "older");
+    assert_eq!(
+        rejection_kind(machine.accept(cluster.manifest("agents-1", 5, "other"), NOW)),
+        "other content"
+    );
     assert!(machine.accept(cluster.manifest("agents-1", 6, "demo"), NOW).unwrap());
 }
 
 #[test]
-fn what_is_not_for_this_node_by_this_cluster_is_refused_first() {
-    let (cluster, stranger) = (Cluster::new(), Cluster::new());
+fn foreign_and_tampered_manifests_are_rejected() {
+    let (cluster, foreign) = (Cluster::new(), Cluster::new());
     let identity = cluster.identity();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
-    assert_eq!(refused(machine.accept(stranger.manifest("agents-1", 9, "demo"), NOW)), "unverified");
-    assert_eq!(refused(machine.accept(cluster.manifest("agents-2", 9, "demo"), NOW)), "other node");
-    let mut bent = cluster.manifest("agents-1", 1, "demo");
-    bent.generation = 9;
-    assert_eq!(refused(machine.accept(bent, NOW)), "unverified");
+    assert_eq!(rejection_kind(machine.accept(foreign.manifest("agents-1", 9, "demo"), NOW)), "unverified");
+    assert_eq!(rejection_kind(machine.accept(cluster.manifest("agents-2", 9, "demo"), NOW)), "other node");
+    let mut tampered = cluster.manifest("agents-1", 1, "demo");
+    tampered.generation = 9;
+    assert_eq!(rejection_kind(machine.accept(tampered, NOW)), "unverified");
     assert!(machine.manifest().is_none() && !cluster.path().exists());
 }
 
 #[test]
-fn what_is_held_is_signed_anew_and_nothing_else_is_taken_for_it() {
-    let (cluster, successor) = (Cluster::new(), Cluster::new());
+fn only_the_stored_manifest_can_be_re_signed() {
+    let (cluster, recovered) = (Cluster::new(), Cluster::new());
     let identity = cluster.identity();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
     machine.accept(cluster.manifest("agents-1", 7, "demo"), NOW).unwrap();
-    let identity = successor.identity();
+    let identity = recovered.identity();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
-    assert!(machine.manifest().is_none(), "the key before is not trusted any more");
+    assert!(machine.manifest().is_none(), "the old key is no longer trusted");
     let resigned = |machine: &mut NodeMachine<StateFile>, signed| {
-        refused(machine.replace_signature(signed).map(|()| true))
+        rejection_kind(machine.replace_signature(signed).map(|()| true))
     };
     assert_eq!(resigned(&mut machine, cluster.manifest("agents-1", 7, "demo")), "unverified");
-    assert_eq!(resigned(&mut machine, successor.manifest("agents-2", 7, "demo")), "other node");
-    assert_eq!(resigned(&mut machine, successor.manifest("agents-1", 6, "demo")), "older");
-    assert_eq!(resigned(&mut machine, successor.manifest("agents-1", 7, "other")), "other content");
-    assert_eq!(resigned(&mut machine, successor.manifest("agents-1", 8, "demo")), "other content");
-    machine.replace_signature(successor.manifest("agents-1", 7, "demo")).unwrap();
+    assert_eq!(resigned(&mut machine, recovered.manifest("agents-2", 7, "demo")), "other node");
+    assert_eq!(resigned(&mut machine, recovered.manifest("agents-1", 6, "demo")), "older");
+    assert_eq!(resigned(&mut machine, recovered.manifest("agents-1", 7, "other")), "other content");
+    assert_eq!(resigned(&mut machine, recovered.manifest("agents-1", 8, "demo")), "other content");
+    machine.replace_signature(recovered.manifest("agents-1", 7, "demo")).unwrap();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
     assert_eq!(machine.manifest().unwrap().generation, 7);
-    assert_eq!(refused(machine.accept(successor.manifest("agents-1", 6, "demo"), NOW)), "older");
-    assert!(machine.accept(successor.manifest("agents-1", 8, "other"), NOW).unwrap());
+    assert_eq!(rejection_kind(machine.accept(recovered.manifest("agents-1", 6, "demo"), NOW)), "older");
+    assert!(machine.accept(recovered.manifest("agents-1", 8, "other"), NOW).unwrap());
 }
 
 #[test]
-fn a_ledger_that_cannot_be_written_is_not_changed() {
+fn failed_save_leaves_the_state_unchanged() {
     let cluster = Cluster::new();
     let identity = cluster.identity();
-    let mut machine = StateFile::open(Path::new("/proc/castrum/ledger.json"), &identity).unwrap();
+    let mut machine = StateFile::open(Path::new("/proc/castrum/state.json"), &identity).unwrap();
     let accepted = machine.accept(cluster.manifest("agents-1", 1, "demo"), NOW);
     assert!(matches!(accepted, Err(Rejection::Save(StateFileError::File(_)))), "{accepted:?}");
     assert!(machine.manifest().is_none() && machine.state().manifest.is_none());
 }
 
 #[test]
-fn a_torn_or_unknown_ledger_is_an_error_and_not_an_empty_one() {
+fn corrupt_or_newer_state_file_is_an_error() {
     let cluster = Cluster::new();
     let identity = cluster.identity();
     std::fs::write(cluster.path(), "{\"format_ver").unwrap();
-    assert!(matches!(StateFile::open(&cluster.path(), &identity), Err(StateFileError::Form { .. })));
+    assert!(matches!(StateFile::open(&cluster.path(), &identity), Err(StateFileError::Parse { .. })));
     let newer = r#"{"format_version":2,"manifest":null,"units_loaded":null,"components":{}}"#;
     std::fs::write(cluster.path(), newer).unwrap();
     assert!(matches!(StateFile::open(&cluster.path(), &identity), Err(StateFileError::Format { found: 2 })));

@@ -4,13 +4,16 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use castrum_agent::artifact_store::{Depot, FetchError};
+use castrum_agent::artifact_store::{ArtifactStore, FetchError};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, Role};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsAcceptor;
 
-use crate::world::{Ask, Node, Peers, World, ask_from, bind, dial, plant, soon};
+use crate::world::{
+    FakePeerService, Node, TestCluster, TestRequest, bind, dial, send_from, with_deadline,
+    write_unverified_blob,
+};
 
 fn bytes() -> Vec<u8> {
     (0..300_000_u32).flat_map(u32::to_be_bytes).collect()
@@ -20,115 +23,117 @@ fn blob(bytes: &[u8]) -> Blob {
     Blob { digest: Digest::of(bytes), size: bytes.len() as u64 }
 }
 
-/// Tells `master` that `node` has a blob, from the node's own address.
-async fn claim(world: &World, master: &Node, name: &str, last: u8, digest: &Digest) {
+/// Reports to `master`, from the node's own address, that the node `name` has a blob.
+async fn claim(world: &TestCluster, master: &Node, name: &str, last: u8, digest: &Digest) {
     let names =
         [castrum_model::trust::node_dns(&name.parse().unwrap()), castrum_model::trust::role_dns(Role::Agent)];
     let body =
         serde_json::to_vec(&world.status(name, 1_000_000, std::slice::from_ref(digest))).unwrap().into();
-    let call = Ask { method: "PUT", path: "/v1/status", body };
-    let said = ask_from(&world.client(&names), world.address(last), master.address, call).await;
-    assert_eq!(said.0, 204);
+    let call = TestRequest { method: "PUT", path: "/v1/status", body };
+    let result = send_from(&world.client(&names), world.address(last), master.address, call).await;
+    assert_eq!(result.0, 204);
 }
 
-fn left_overs(node: &Node) -> usize {
-    std::fs::read_dir(node.ctx.identity.root.join("var/lib/castrum/depot")).unwrap().count()
+fn stored_file_count(node: &Node) -> usize {
+    std::fs::read_dir(node.ctx.identity.root.join("var/lib/castrum/artifacts")).unwrap().count()
 }
 
-/// Serves the same bytes for everything as the node `name`, then closes; counts how often.
+/// Starts a fake node `name` that sends `response` to every request and closes the connection. Returns the
+/// request counter.
 async fn raw_peer(
-    world: &World,
+    world: &TestCluster,
     name: &str,
     last: u8,
-    answer: Vec<u8>,
+    response: Vec<u8>,
 ) -> (Arc<AtomicUsize>, tokio::task::JoinHandle<()>) {
     let (_, tls) = world.enrolled(name, Role::Agent, last);
     let listener = bind((world.address(last), world.port).into()).await;
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&asked);
+    let requests = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&requests);
     let task = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let mut stream = TlsAcceptor::from(Arc::clone(&tls.server)).accept(stream).await.unwrap();
             drop(stream.read(&mut [0; 1024]).await);
             count.fetch_add(1, Ordering::SeqCst);
-            drop(stream.write_all(&answer).await);
+            drop(stream.write_all(&response).await);
             drop(stream.shutdown().await);
         }
     });
-    (asked, task)
+    (requests, task)
 }
 
 #[tokio::test]
-async fn a_blob_comes_from_a_master_once_however_many_ask() {
-    let world = World::new(1);
+async fn concurrent_fetches_store_one_copy_of_the_blob() {
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let bytes = bytes();
     let blob = blob(&bytes);
-    master.ctx.depot.put(&blob.digest, &mut bytes.as_slice()).unwrap();
+    master.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
     let node = world.agent(7).await;
-    let depot = &node.ctx.depot;
+    let store = &node.ctx.artifact_store;
     let waiters: Vec<_> = (0..10)
         .map(|_| {
-            let (depot, blob) = (Arc::clone(depot), blob.clone());
-            tokio::spawn(async move { depot.fetch(&blob).await })
+            let (store, blob) = (Arc::clone(store), blob.clone());
+            tokio::spawn(async move { store.fetch(&blob).await })
         })
         .collect();
     for waiter in waiters {
-        let path = soon("the blob", waiter).await.unwrap().unwrap();
+        let path = with_deadline("the blob", waiter).await.unwrap().unwrap();
         assert_eq!(std::fs::read(path).unwrap(), bytes);
     }
-    assert_eq!(depot.held().len(), 1);
-    assert_eq!(left_overs(&node), 1);
+    assert_eq!(store.digests().len(), 1);
+    assert_eq!(stored_file_count(&node), 1);
 }
 
 #[tokio::test]
-async fn many_who_ask_at_a_time_are_one_request() {
-    let world = World::new(1);
+async fn concurrent_fetches_share_one_request() {
+    let world = TestCluster::new(1);
     let bytes = bytes();
     let blob = blob(&bytes);
-    let mut answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", bytes.len()).into_bytes();
-    answer.extend_from_slice(&bytes);
-    // Stands where the master would.
-    let (asked, task) = raw_peer(&world, "masters-1", 1, answer).await;
+    let mut response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", bytes.len()).into_bytes();
+    response.extend_from_slice(&bytes);
+    // The fake peer takes the master's address.
+    let (requests, task) = raw_peer(&world, "masters-1", 1, response).await;
     let (identity, tls) = world.enrolled("agents-7", Role::Agent, 7);
     let status = tokio::sync::watch::channel(world.status("agents-7", 1, &[]));
-    let ctx = castrum_agent::api::Context::new(identity, tls, Arc::new(Peers::default()), status.1).unwrap();
-    let fetches = futures_util::future::join_all((0..10).map(|_| ctx.depot.fetch(&blob)));
-    for fetched in soon("all have it", fetches).await {
+    let ctx = castrum_agent::api::Context::new(identity, tls, Arc::new(FakePeerService::default()), status.1)
+        .unwrap();
+    let fetches = futures_util::future::join_all((0..10).map(|_| ctx.artifact_store.fetch(&blob)));
+    for fetched in with_deadline("all have it", fetches).await {
         assert!(fetched.is_ok(), "{fetched:?}");
     }
-    assert_eq!(asked.load(Ordering::SeqCst), 1);
+    assert_eq!(requests.load(Ordering::SeqCst), 1);
     task.abort();
 }
 
 #[tokio::test]
-async fn peers_give_what_the_masters_do_not_have_any_more() {
-    let world = World::new(2);
+async fn blob_is_fetched_from_a_peer_if_no_master_has_it() {
+    let world = TestCluster::new(2);
     let (first, second) = (world.master(1).await, world.master(2).await);
     let bytes = bytes();
     let blob = blob(&bytes);
-    first.ctx.depot.put(&blob.digest, &mut bytes.as_slice()).unwrap();
+    first.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
     let holder = world.agent(8).await;
-    soon("the holder has it", holder.ctx.depot.fetch(&blob)).await.unwrap();
+    with_deadline("the holder has it", holder.ctx.artifact_store.fetch(&blob)).await.unwrap();
     claim(&world, &second, "agents-8", 8, &blob.digest).await;
     first.kill().await;
     let node = world.agent(7).await;
-    let path = soon("from the peer", node.ctx.depot.fetch(&blob)).await.unwrap();
+    let path = with_deadline("from the peer", node.ctx.artifact_store.fetch(&blob)).await.unwrap();
     assert_eq!(std::fs::read(path).unwrap(), bytes);
 }
 
 #[tokio::test]
-async fn liars_are_refused_and_the_next_one_is_asked() {
-    let world = World::new(1);
+async fn sources_with_wrong_data_are_skipped() {
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let bytes = bytes();
     let blob = blob(&bytes);
     let liar = world.agent(8).await;
     let mut wrong = bytes.clone();
     wrong[77_777] ^= 1;
-    plant(&liar.ctx.identity.root, &blob.digest, &wrong);
+    write_unverified_blob(&liar.ctx.identity.root, &blob.digest, &wrong);
     let long = world.agent(9).await;
-    plant(&long.ctx.identity.root, &blob.digest, &[bytes.as_slice(), b"more"].concat());
+    write_unverified_blob(&long.ctx.identity.root, &blob.digest, &[bytes.as_slice(), b"more"].concat());
     let mut half = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", bytes.len()).into_bytes();
     half.extend_from_slice(&bytes[..bytes.len() / 2]);
     let (truncated, first_task) = raw_peer(&world, "agents-10", 10, half).await;
@@ -143,96 +148,101 @@ async fn liars_are_refused_and_the_next_one_is_asked() {
         claim(&world, &master, name, last, &blob.digest).await;
     }
     let node = world.agent(7).await;
-    let error = soon("nobody has it", node.ctx.depot.fetch(&blob)).await.unwrap_err();
-    let FetchError::Nowhere { tried, .. } = error.as_ref() else { panic!("{error}") };
-    let said = [
-        "masters-1: does not have it",
-        "agents-8: the bytes that came have the sha256",
-        "agents-9: offers another",
+    let error = with_deadline("the fetch fails", node.ctx.artifact_store.fetch(&blob)).await.unwrap_err();
+    let FetchError::NoSource { tried, .. } = error.as_ref() else { panic!("{error}") };
+    let expected = [
+        "masters-1: blob not found",
+        "agents-8: the received data has SHA-256",
+        "agents-9: the blob has the wrong size",
     ];
-    for said in said.into_iter().chain(["agents-10: ", "agents-11: "]) {
-        assert!(tried.contains(said), "{said} in {tried}");
+    for expected in expected.into_iter().chain(["agents-10: ", "agents-11: "]) {
+        assert!(tried.contains(expected), "{expected} in {tried}");
     }
     assert_eq!((truncated.load(Ordering::SeqCst), oversized.load(Ordering::SeqCst)), (1, 1));
-    assert_eq!(left_overs(&node), 0);
+    assert_eq!(stored_file_count(&node), 0);
 
     let honest = world.agent(12).await;
-    honest.ctx.depot.put(&blob.digest, &mut bytes.as_slice()).unwrap();
+    honest.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
     claim(&world, &master, "agents-12", 12, &blob.digest).await;
-    let path = soon("from the honest one", node.ctx.depot.fetch(&blob)).await.unwrap();
+    let path = with_deadline("from the honest one", node.ctx.artifact_store.fetch(&blob)).await.unwrap();
     assert_eq!(std::fs::read(path).unwrap(), bytes);
     first_task.abort();
     second_task.abort();
 }
 
 #[tokio::test]
-async fn a_busy_master_is_asked_again() {
-    let world = World::new(1);
+async fn busy_master_is_retried() {
+    let world = TestCluster::new(1);
     let limits = castrum_agent::api::Limits { blobs: 1, ..castrum_agent::api::Limits::default() };
     let master = world.master_with(1, limits).await;
     let (blob, stalled) = stall_a_download(&world, &master).await;
     let node = world.agent(7).await;
-    let depot = Arc::clone(&node.ctx.depot);
-    let fetching = tokio::spawn(async move { depot.fetch(&blob).await });
+    let store = Arc::clone(&node.ctx.artifact_store);
+    let fetching = tokio::spawn(async move { store.fetch(&blob).await });
     tokio::time::sleep(std::time::Duration::from_millis(300)).await;
     assert!(!fetching.is_finished());
     drop(stalled);
-    soon("its turn", fetching).await.unwrap().unwrap();
+    with_deadline("the download", fetching).await.unwrap().unwrap();
 }
 
 /// Stores a blob on `master` and requests it without reading it. The returned connection occupies one download slot.
-async fn stall_a_download(world: &World, master: &Node) -> (Blob, impl Sized + use<>) {
+async fn stall_a_download(world: &TestCluster, master: &Node) -> (Blob, impl Sized + use<>) {
     // More than the socket buffers of both ends hold.
     let bytes = vec![7; 64 << 20];
     let blob = blob(&bytes);
-    master.ctx.depot.put(&blob.digest, &mut bytes.as_slice()).unwrap();
+    master.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
     let mut idle = dial(&world.installer(), std::net::Ipv4Addr::LOCALHOST.into(), master.address).await;
     let head = format!("GET /v1/blob/{} HTTP/1.1\r\nhost: x\r\n\r\n", blob.digest);
     idle.write_all(head.as_bytes()).await.unwrap();
-    let mut answer = [0; 12];
-    idle.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 200");
+    let mut response = [0; 12];
+    idle.read_exact(&mut response).await.unwrap();
+    assert_eq!(&response, b"HTTP/1.1 200");
     (blob, idle)
 }
 
 #[tokio::test]
-async fn who_takes_nothing_of_a_blob_does_not_keep_others_from_it() {
-    let world = World::new(1);
+async fn stalled_download_frees_its_slot() {
+    let world = TestCluster::new(1);
     let unread = std::time::Duration::from_millis(500);
-    let limits = castrum_agent::api::Limits { blobs: 1, unread, ..castrum_agent::api::Limits::default() };
+    let limits = castrum_agent::api::Limits {
+        blobs: 1,
+        stall_timeout: unread,
+        ..castrum_agent::api::Limits::default()
+    };
     let master = world.master_with(1, limits).await;
     let (blob, _stalled) = stall_a_download(&world, &master).await;
     let node = world.agent(7).await;
-    soon("its turn", node.ctx.depot.fetch(&blob)).await.unwrap();
+    with_deadline("the download", node.ctx.artifact_store.fetch(&blob)).await.unwrap();
 }
 
 #[tokio::test]
-async fn strangers_take_no_member_s_turn() {
-    let world = World::new(1);
-    let limits = castrum_agent::api::Limits { strangers_blobs: 0, ..castrum_agent::api::Limits::default() };
+async fn anonymous_downloads_do_not_starve_members() {
+    let world = TestCluster::new(1);
+    let limits = castrum_agent::api::Limits { anonymous_blobs: 0, ..castrum_agent::api::Limits::default() };
     let master = world.master_with(1, limits).await;
-    master.ctx.depot.put(&world.agent, &mut b"the agent".as_slice()).unwrap();
+    master.ctx.artifact_store.put(&world.agent, &mut b"the agent".as_slice()).unwrap();
     let path = format!("/v1/blob/{}", world.agent);
     assert_eq!(world.get(&world.client(&[]), &master, &path).await.0, 503);
     assert_eq!(world.get(&world.installer(), &master, &path).await.0, 200);
 }
 
 #[test]
-fn only_the_agent_reads_what_lies_in_a_depot() {
+fn artifact_store_is_readable_only_by_its_owner() {
     let root = tempfile::tempdir().unwrap();
-    let dir = root.path().join("var/lib/castrum/depot");
+    let dir = root.path().join("var/lib/castrum/artifacts");
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let path = Depot::open(root.path()).unwrap().put(&Digest::of(b"x"), &mut b"x".as_slice()).unwrap();
+    let path =
+        ArtifactStore::open(root.path()).unwrap().put(&Digest::of(b"x"), &mut b"x".as_slice()).unwrap();
     let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&dir), mode(&path)), (0o700, 0o600));
 }
 
 #[tokio::test]
-async fn a_holder_is_named_by_the_address_that_others_reach_it_at() {
-    let world = World::new(1);
+async fn dual_stack_listener_records_the_ipv4_address_of_a_holder() {
+    let world = TestCluster::new(1);
     let mut master = world.master(1).await;
-    // As on a node: one socket for both families.
+    // Use a dual-stack socket, as a real node does.
     let listener = tokio::net::TcpListener::bind("[::]:0").await.unwrap();
     master.address.set_port(listener.local_addr().unwrap().port());
     let serving = tokio::spawn(castrum_agent::api::serve(Arc::clone(&master.ctx), listener));

@@ -1,27 +1,27 @@
 //! Requests that the API must reject: no certificate, the wrong certificate, or invalid content.
 
-use castrum_model::availability::Leave;
+use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{Digest, NodeName, Role};
 use castrum_model::trust::{node_dns, role_dns};
 use castrum_model::wire::WireError;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::world::{Ask, World, ask, dial, soon};
+use crate::world::{TestCluster, TestRequest, dial, send, with_deadline};
 
 #[tokio::test]
-async fn without_a_certificate_there_is_joining_and_the_agents_own_blob() {
-    let world = World::new(1);
+async fn anonymous_callers_can_only_join_and_download_the_agent() {
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let secret = Digest::of(b"secret");
-    master.ctx.depot.put(&secret, &mut b"secret".as_slice()).unwrap();
-    master.ctx.depot.put(&world.agent, &mut b"the agent".as_slice()).unwrap();
-    let stranger = world.client(&[]);
+    master.ctx.artifact_store.put(&secret, &mut b"secret".as_slice()).unwrap();
+    master.ctx.artifact_store.put(&world.agent, &mut b"the agent".as_slice()).unwrap();
+    let anonymous = world.client(&[]);
     let calls = [
         ("GET", format!("/v1/blob/{secret}")),
         ("GET", format!("/v1/holders/{secret}")),
         ("GET", "/v1/manifest/agents-7?after=0".to_owned()),
         ("PUT", "/v1/status".to_owned()),
-        ("GET", "/v1/fact/etcd/token".to_owned()),
+        ("GET", "/v1/output/etcd/token".to_owned()),
         ("PUT", "/v1/availability/pool/agents-7".to_owned()),
         ("PUT", "/v1/member/pool/agents-7".to_owned()),
         ("PUT", "/v1/leave/agents-7".to_owned()),
@@ -34,26 +34,27 @@ async fn without_a_certificate_there_is_joining_and_the_agents_own_blob() {
         ("POST", "/v1/probe".to_owned()),
     ];
     for (method, path) in &calls {
-        let (status, _) = ask(&stranger, master.address, Ask { method, path, body: "[]".into() }).await;
+        let (status, _) =
+            send(&anonymous, master.address, TestRequest { method, path, body: "[]".into() }).await;
         assert_eq!(status, 401, "{method} {path}");
     }
-    let (status, body) = world.get(&stranger, &master, &format!("/v1/blob/{}", world.agent)).await;
+    let (status, body) = world.get(&anonymous, &master, &format!("/v1/blob/{}", world.agent)).await;
     assert_eq!((status, body.as_ref()), (200, b"the agent".as_slice()));
 }
 
 #[tokio::test]
 async fn errors_from_the_router_and_its_extractors_are_json() {
-    let world = World::new(1);
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     for (method, path, expected) in [
         ("GET", "/v1/nothing", 404),
         ("DELETE", "/v1/self", 404),
         ("GET", "/v1/watch?after=x", 400),
         ("GET", "/v1/blob/..%2Fboot.json", 400),
-        ("GET", "/v1/manifest/..%2Fledger", 400),
+        ("GET", "/v1/manifest/..%2Fstate", 400),
     ] {
         let (status, body) =
-            ask(&world.installer(), master.address, Ask { method, path, body: "".into() }).await;
+            send(&world.installer(), master.address, TestRequest { method, path, body: "".into() }).await;
         assert_eq!(status, expected, "{method} {path}");
         let body: WireError = serde_json::from_slice(&body).unwrap();
         assert!(!body.error.is_empty(), "{method} {path}");
@@ -62,27 +63,27 @@ async fn errors_from_the_router_and_its_extractors_are_json() {
 
 #[tokio::test]
 async fn a_caller_is_refused_before_its_body_is_read() {
-    let world = World::new(1);
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     for path in ["/v1/manifests", "/v1/status", "/v1/member/pool/agents-7"] {
         let mut stream = dial(&world.client(&[]), world.address(7), master.address).await;
         let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n");
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut response = [0; 12];
-        soon("a response", stream.read_exact(&mut response)).await.unwrap();
+        with_deadline("a response", stream.read_exact(&mut response)).await.unwrap();
         assert_eq!(&response, b"HTTP/1.1 401", "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_node_may_ask_only_what_is_its_own() {
-    let world = World::new(1);
+async fn node_can_access_only_its_own_status_and_manifest() {
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
     let status = |node: &str| serde_json::to_vec(&world.status(node, 1, &[])).unwrap().into();
-    let put = |body| Ask { method: "PUT", path: "/v1/status", body };
-    assert_eq!(ask(&node, master.address, put(status("agents-7"))).await.0, 204);
-    assert_eq!(ask(&node, master.address, put(status("agents-8"))).await.0, 403, "another node's status");
+    let put = |body| TestRequest { method: "PUT", path: "/v1/status", body };
+    assert_eq!(send(&node, master.address, put(status("agents-7"))).await.0, 204);
+    assert_eq!(send(&node, master.address, put(status("agents-8"))).await.0, 403, "another node's status");
     assert_eq!(
         world.get(&node, &master, "/v1/manifest/agents-8?after=0").await.0,
         403,
@@ -93,93 +94,102 @@ async fn a_node_may_ask_only_what_is_its_own() {
         assert_eq!(world.get(&node, &master, path).await.0, 403, "{path}");
     }
     for path in ["/v1/manifests", "/v1/joins", "/v1/leave/agents-8"] {
-        let (status, _) = ask(&node, master.address, Ask { method: "PUT", path, body: "[]".into() }).await;
+        let (status, _) =
+            send(&node, master.address, TestRequest { method: "PUT", path, body: "[]".into() }).await;
         assert_eq!(status, 403, "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_node_may_ask_for_its_own_availability_only_and_only_masters_set_it() {
-    let world = World::new(1);
+async fn node_can_change_only_its_own_availability_through_a_master() {
+    let world = TestCluster::new(1);
     let (master, agent) = (world.master(1).await, world.agent(9).await);
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
-    let put = |path: &'static str, body: &'static str| Ask { method: "PUT", path, body: body.into() };
+    let put = |path: &'static str, body: &'static str| TestRequest { method: "PUT", path, body: body.into() };
     let own = "/v1/availability/pool/agents-7";
-    assert_eq!(ask(&node, master.address, put(own, "\"drained\"")).await.0, 204);
+    assert_eq!(send(&node, master.address, put(own, "\"drained\"")).await.0, 204);
     for (path, body, status) in [
         ("/v1/availability/pool/agents-8", "\"drained\"", 403),
         ("/v1/availability/pool/masters-1", "\"drained\"", 403),
         ("/v1/availability/nothing/agents-7", "\"drained\"", 503),
-        (own, "\"gone\"", 400),
+        (own, "\"bogus\"", 400),
         (own, "", 400),
     ] {
-        assert_eq!(ask(&node, master.address, put(path, body)).await.0, status, "{path} {body}");
+        assert_eq!(send(&node, master.address, put(path, body)).await.0, status, "{path} {body}");
     }
-    assert_eq!(ask(&node, agent.address, put(own, "\"drained\"")).await.0, 404, "an agent sets nothing");
-    assert_eq!(ask(&world.installer(), master.address, put(own, "\"active\"")).await.0, 403);
+    assert_eq!(
+        send(&node, agent.address, put(own, "\"drained\"")).await.0,
+        404,
+        "only masters set availability"
+    );
+    assert_eq!(send(&world.installer(), master.address, put(own, "\"active\"")).await.0, 403);
     let set = master.peers.set.lock().unwrap().clone();
     assert_eq!(set, [("agents-7".parse().unwrap(), castrum_model::availability::Availability::Drained)]);
 }
 
 #[tokio::test]
-async fn only_the_installer_sees_nodes_off_and_each_node_supersedes_its_own_name_only() {
-    let world = World::new(1);
+async fn only_the_cli_decommissions_and_nodes_remove_only_their_own_stale_members() {
+    let world = TestCluster::new(1);
     let (master, agent) = (world.master(1).await, world.agent(9).await);
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
-    let put = |path: &'static str, body: &'static str| Ask { method: "PUT", path, body: body.into() };
+    let put = |path: &'static str, body: &'static str| TestRequest { method: "PUT", path, body: body.into() };
     let (leave, member) = ("/v1/leave/agents-7", "/v1/member/pool/agents-7");
     let installer = world.installer();
-    let (status, body) = ask(&installer, master.address, put(leave, "\"drain\"")).await;
+    let (status, body) = send(&installer, master.address, put(leave, "\"drain\"")).await;
     assert_eq!((status, body.as_ref()), (200, br#"{"members":1,"workload":2}"#.as_slice()));
-    assert_eq!(ask(&node, master.address, put(member, "\"new\"")).await.0, 204);
+    assert_eq!(send(&node, master.address, put(member, "\"new\"")).await.0, 204);
     for (client, path, body, status) in [
         (&node, leave, "\"drain\"", 403),
-        (&installer, leave, "\"gone\"", 400),
+        (&installer, leave, "\"bogus\"", 400),
         (&installer, "/v1/leave/no_name", "\"drain\"", 400),
         (&installer, member, "\"new\"", 403),
         (&node, "/v1/member/pool/agents-8", "\"new\"", 403),
         (&node, member, "7", 400),
     ] {
-        assert_eq!(ask(client, master.address, put(path, body)).await.0, status, "{path} {body}");
+        assert_eq!(send(client, master.address, put(path, body)).await.0, status, "{path} {body}");
     }
     for (client, path, body) in [(&installer, leave, "\"force\""), (&node, member, "\"new\"")] {
-        assert_eq!(ask(client, agent.address, put(path, body)).await.0, 404, "an agent sees nobody off");
+        assert_eq!(
+            send(client, agent.address, put(path, body)).await.0,
+            404,
+            "only masters handle this request"
+        );
     }
     let name: NodeName = "agents-7".parse().unwrap();
-    assert_eq!(*master.peers.seen_off.lock().unwrap(), [(name.clone(), Leave::Drain)]);
+    assert_eq!(*master.peers.decommissioned.lock().unwrap(), [(name.clone(), DecommissionStep::Drain)]);
     assert_eq!(*master.peers.superseded.lock().unwrap(), [(name, "new".to_owned())]);
 }
 
 #[tokio::test]
-async fn a_fact_is_for_its_roles_only() {
-    let world = World::new(1);
+async fn output_is_readable_only_by_its_roles() {
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let agent = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
     let peer = world.client(&[node_dns(&"masters-2".parse().unwrap()), role_dns(Role::Master)]);
-    let (status, body) = world.get(&peer, &master, "/v1/fact/etcd/token").await;
+    let (status, body) = world.get(&peer, &master, "/v1/output/etcd/token").await;
     assert_eq!((status, body.as_ref()), (200, b"\"sesame\"".as_slice()));
-    assert_eq!(world.get(&agent, &master, "/v1/fact/etcd/token").await.0, 403);
-    assert_eq!(world.get(&world.installer(), &master, "/v1/fact/etcd/token").await.0, 403);
-    assert_eq!(world.get(&peer, &master, "/v1/fact/etcd/nothing").await.0, 404);
-    assert_eq!(world.get(&peer, &master, "/v1/fact/etcd/broken").await.0, 503);
+    assert_eq!(world.get(&agent, &master, "/v1/output/etcd/token").await.0, 403);
+    assert_eq!(world.get(&world.installer(), &master, "/v1/output/etcd/token").await.0, 403);
+    assert_eq!(world.get(&peer, &master, "/v1/output/etcd/nothing").await.0, 404);
+    assert_eq!(world.get(&peer, &master, "/v1/output/etcd/broken").await.0, 503);
     let second = world.master(2).await;
     let first =
         castrum_model::manifest::Peer { name: "masters-1".parse().unwrap(), address: world.address(1) };
     let etcd = "etcd".parse().unwrap();
-    let value = castrum_agent::api::fetch_fact(&second.ctx, &first, &etcd, "token").await.unwrap();
+    let value = castrum_agent::api::fetch_output(&second.ctx, &first, &etcd, "token").await.unwrap();
     assert_eq!(value, "sesame");
     let imposter =
         castrum_model::manifest::Peer { name: "masters-3".parse().unwrap(), address: world.address(1) };
-    let error = castrum_agent::api::fetch_fact(&second.ctx, &imposter, &etcd, "token").await.unwrap_err();
+    let error = castrum_agent::api::fetch_output(&second.ctx, &imposter, &etcd, "token").await.unwrap_err();
     assert!(matches!(error, castrum_agent::http::HttpError::Tls { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn an_agent_cannot_download_another_nodes_snapshot() {
-    let world = World::new(1);
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let snapshot = castrum_model::manifest::Blob { digest: Digest::of(b"data"), size: 4 };
-    master.ctx.depot.put(&snapshot.digest, &mut b"data".as_slice()).unwrap();
+    master.ctx.artifact_store.put(&snapshot.digest, &mut b"data".as_slice()).unwrap();
     let download = async |node: &str, role| {
         let client = world.client(&[node_dns(&node.parse().unwrap()), role_dns(role)]);
         world.get(&client, &master, &format!("/v1/blob/{}", snapshot.digest)).await.0
@@ -194,36 +204,41 @@ async fn an_agent_cannot_download_another_nodes_snapshot() {
 
 #[tokio::test]
 async fn the_api_rejects_expired_foreign_and_self_signed_agent_certificates() {
-    let (world, other) = (World::new(1), World::new(1));
+    let (world, other) = (TestCluster::new(1), TestCluster::new(1));
     let master = world.master(1).await;
     let names = [node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)];
     let key = rcgen::KeyPair::generate().unwrap();
     let expired = world.certify_until(&key, "agents-7", Role::Agent, 2020, 2021);
     let self_signed = rcgen::CertificateParams::new(names.to_vec()).unwrap().self_signed(&key).unwrap().pem();
     for pair in [(expired, key.serialize_pem()), (self_signed, key.serialize_pem()), other.pem(&names)] {
-        let answer = crate::recovery::answers(&world.client_showing(&pair.0, &pair.1), &master).await;
-        assert!(answer.is_err(), "{answer:?} for {}", pair.0);
+        let response =
+            crate::recovery::get_self_status(&world.client_with_certificate(&pair.0, &pair.1), &master).await;
+        assert!(response.is_err(), "{response:?} for {}", pair.0);
     }
-    assert_eq!(crate::recovery::answers(&world.client(&names), &master).await.unwrap(), 403);
+    assert_eq!(crate::recovery::get_self_status(&world.client(&names), &master).await.unwrap(), 403);
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_cluster_does_not_get_in() {
-    let world = World::new(1);
+async fn certificate_of_another_cluster_is_rejected() {
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
-    let theirs = World::new(1);
+    let theirs = TestCluster::new(1);
     let (_, foreign) = theirs.enrolled("masters-1", Role::Master, 1);
     let target =
         castrum_model::call::Target { socket: None, url: format!("https://{}/v1/self", master.address) };
-    let quick =
-        castrum_agent::http::Ask { method: "GET", body: None, timeout: crate::world::TIME, cap: 1000 };
+    let quick = castrum_agent::http::HttpRequestOptions {
+        method: "GET",
+        body: None,
+        timeout: crate::world::TEST_TIMEOUT,
+        max_bytes: 1000,
+    };
     let error = castrum_agent::http::request(Some(&foreign.client), &target, quick).await.unwrap_err();
     assert!(matches!(error, castrum_agent::http::HttpError::Tls { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn a_manifest_that_is_not_newer_or_not_signed_is_refused() {
-    let world = World::new(1);
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let good = world.manifest("agents-7", 5, None);
     assert!(world.publish(&master, std::slice::from_ref(&good)).await.is_empty());
@@ -241,35 +256,38 @@ async fn a_manifest_that_is_not_newer_or_not_signed_is_refused() {
     let refused = [
         (world.manifest("agents-7", 4, None), "older"),
         (world.manifest("agents-7", 5, Some(blob)), "other content"),
-        (forged, "signature"),
-        (relabelled, "generation is not what was signed"),
-        (renamed, "node is not what was signed"),
-        (World::new(1).manifest("agents-7", 6, None), "signature"),
+        (forged, "is not signed with this cluster's key"),
+        (relabelled, "`generation` differs from the signed value"),
+        (renamed, "`node` differs from the signed value"),
+        (TestCluster::new(1).manifest("agents-7", 6, None), "is not signed with this cluster's key"),
     ];
-    for (signed, why) in refused {
-        let said = world.publish(&master, &[signed]).await;
-        assert!(said.values().any(|said| said.contains(why)), "{why}: {said:?}");
+    for (signed, reason) in refused {
+        let rejections = world.publish(&master, &[signed]).await;
+        assert!(
+            rejections.values().any(|rejections| rejections.contains(reason)),
+            "{reason}: {rejections:?}"
+        );
     }
-    let held = world.watch(&master, 0).await.published;
-    assert_eq!(held.len(), 1);
-    assert_eq!(held.values().next().unwrap().generation, 5);
+    let stored = world.watch(&master, 0).await.published;
+    assert_eq!(stored.len(), 1);
+    assert_eq!(stored.values().next().unwrap().generation, 5);
 }
 
 #[tokio::test]
-async fn a_machine_that_was_replaced_is_not_heard_any_more() {
-    let world = World::new(1);
+async fn status_from_a_replaced_machine_is_rejected() {
+    let world = TestCluster::new(1);
     let master = world.master(1).await;
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
-    let say = async |incarnation: &str, sequence| {
+    let report = async |incarnation: &str, sequence| {
         let mut status = world.status("agents-7", sequence, &[]);
         status.incarnation = incarnation.to_owned();
         let body = serde_json::to_vec(&status).unwrap().into();
-        ask(&node, master.address, Ask { method: "PUT", path: "/v1/status", body }).await.0
+        send(&node, master.address, TestRequest { method: "PUT", path: "/v1/status", body }).await.0
     };
-    assert_eq!(say("2", 10).await, 204);
-    assert_eq!(say("1", 11).await, 409);
-    assert_eq!(say("2", 9).await, 204, "overtaken: heard, and not told");
-    let heard = world.watch(&master, 0).await.statuses;
-    let of_node = heard.iter().find(|heard| heard.status.node.as_str() == "agents-7").unwrap();
+    assert_eq!(report("2", 10).await, 204);
+    assert_eq!(report("1", 11).await, 409);
+    assert_eq!(report("2", 9).await, 204, "an out-of-order status is accepted but not stored");
+    let stored = world.watch(&master, 0).await.statuses;
+    let of_node = stored.iter().find(|stored| stored.status.node.as_str() == "agents-7").unwrap();
     assert_eq!((of_node.status.incarnation.as_str(), of_node.status.sequence), ("2", 10));
 }

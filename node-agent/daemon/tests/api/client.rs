@@ -15,30 +15,35 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::soon;
+use super::with_deadline;
 
-pub struct Ask<'a> {
+pub struct TestRequest<'a> {
     pub method: &'a str,
     pub path: &'a str,
     pub body: Bytes,
 }
 
-pub async fn ask(tls: &Arc<ClientConfig>, to: SocketAddr, call: Ask<'_>) -> (u16, Bytes) {
-    ask_from(tls, Ipv4Addr::LOCALHOST.into(), to, call).await
+pub async fn send(tls: &Arc<ClientConfig>, to: SocketAddr, call: TestRequest<'_>) -> (u16, Bytes) {
+    send_from(tls, Ipv4Addr::LOCALHOST.into(), to, call).await
 }
 
-/// A call from a given address, as a node of that address makes it.
-pub async fn ask_from(tls: &Arc<ClientConfig>, from: IpAddr, to: SocketAddr, call: Ask<'_>) -> (u16, Bytes) {
-    soon(call.path, async {
+/// Sends a request from the source address `from`.
+pub async fn send_from(
+    tls: &Arc<ClientConfig>,
+    from: IpAddr,
+    to: SocketAddr,
+    call: TestRequest<'_>,
+) -> (u16, Bytes) {
+    with_deadline(call.path, async {
         let stream = dial(tls, from, to).await;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
         let driver = tokio::spawn(connection);
         let request = Request::builder().method(call.method).uri(call.path).header("host", "test");
-        let answer = sender.send_request(request.body(Full::new(call.body)).unwrap()).await.unwrap();
-        let status = answer.status().as_u16();
+        let response = sender.send_request(request.body(Full::new(call.body)).unwrap()).await.unwrap();
+        let status = response.status().as_u16();
         let body =
-            answer.into_body().collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+            response.into_body().collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
         driver.abort();
         (status, body)
     })
@@ -52,7 +57,7 @@ pub async fn dial(tls: &Arc<ClientConfig>, from: IpAddr, to: SocketAddr) -> TlsS
     TlsConnector::from(Arc::clone(tls)).connect(ServerName::from(to.ip()), stream).await.unwrap()
 }
 
-/// Puts bytes under a digest, whatever they are: what a damaged or lying depot looks like.
-pub fn plant(root: &Path, digest: &Digest, bytes: &[u8]) {
-    std::fs::write(root.join("var/lib/castrum/depot").join(digest.to_string()), bytes).unwrap();
+/// Writes arbitrary bytes under a digest, to simulate a corrupt or malicious artifact store.
+pub fn write_unverified_blob(root: &Path, digest: &Digest, bytes: &[u8]) {
+    std::fs::write(root.join("var/lib/castrum/artifacts").join(digest.to_string()), bytes).unwrap();
 }

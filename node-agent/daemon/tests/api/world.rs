@@ -1,7 +1,7 @@
-//! A cluster on the loopback interface: a CA and a signing key, masters and nodes with their own folders and addresses,
-//! and the installer's side of the API.
+//! A test cluster on the loopback interface: a CA, a signing key, nodes with their own directories, and the
+//! CLI's side of the API.
 //!
-//! Every node has an address of its own out of 127.0.0.0/8 and all have the same port, as in a real cluster.
+//! As in a real cluster, every node has its own address (in 127.0.0.0/8) and all use the same port.
 
 #[path = "client.rs"]
 mod client;
@@ -16,17 +16,15 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use castrum_agent::api::{self, Context, Limits, PeerService, Served};
+use castrum_agent::api::{self, Context, Limits, PeerFuture, PeerService};
 use castrum_agent::identity::{Identity, Tls};
-use castrum_model::availability::{Availability, Leave, Left};
+use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep};
 use castrum_model::boot::BootConfig;
 use castrum_model::manifest::{Blob, ComponentManifest, Manifest, Peer, RestoreManifest, SignedManifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, Role, Timestamp};
 use castrum_model::status::NodeStatus;
-use castrum_model::trust::{
-    INSTALLER_DNS, JoinRequest, JoinTerms, JoinToken, node_dns, role_dns, signing_input,
-};
-use castrum_model::wire::{PublishAnswer, WatchAnswer};
+use castrum_model::trust::{CLI_DNS, JoinClaims, JoinRequest, JoinToken, node_dns, role_dns, signing_input};
+use castrum_model::wire::{PublishResponse, WatchResponse};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, PublicKeyData, SanType,
@@ -41,28 +39,30 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-pub use client::{Ask, ask, ask_from, dial, plant};
+pub use client::{TestRequest, dial, send, send_from, write_unverified_blob};
 
-pub const TIME: Duration = Duration::from_secs(20);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub const JOIN_KEY: [u8; 32] = [9; 32];
 pub const EXPIRES: u64 = 4_000_000_000;
 
-/// Ends with a failed test rather than never.
-pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIME, future).await.unwrap_or_else(|_| panic!("{what}: not within {TIME:?}"))
+/// Awaits `future`, and panics instead of hanging if it takes too long.
+pub async fn with_deadline<T>(description: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, future)
+        .await
+        .unwrap_or_else(|_| panic!("{description}: timed out after {TEST_TIMEOUT:?}"))
 }
 
-/// Until `holds`.
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    soon(what, async {
-        while !holds() {
+/// Polls until `condition` is true.
+pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    with_deadline(description, async {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
     .await;
 }
 
-pub struct World {
+pub struct TestCluster {
     pub dir: tempfile::TempDir,
     pub cluster: ClusterId,
     pub port: u16,
@@ -74,8 +74,8 @@ pub struct World {
     signer: Ed25519KeyPair,
 }
 
-impl World {
-    /// With so many masters, none of which runs yet.
+impl TestCluster {
+    /// Creates a cluster with the given number of masters, none of which is running yet.
     pub fn new(masters: u8) -> Self {
         let mut random = [0; 2];
         SystemRandom::new().fill(&mut random).unwrap();
@@ -107,7 +107,7 @@ impl World {
         IpAddr::from([127, self.net[0], self.net[1], last])
     }
 
-    /// A node's folder with boot data and join token, and no certificate.
+    /// Creates a node's directory with its boot config and join token, but no certificate.
     pub fn fresh(&self, name: &str, role: Role, incarnation: u64) -> PathBuf {
         let root = self.dir.path().join(format!("{name}-{incarnation}"));
         let state = root.join("var/lib/castrum");
@@ -135,17 +135,17 @@ impl World {
 
     pub fn token(&self, name: &str, incarnation: u64) -> JoinToken {
         let node: NodeName = name.parse().unwrap();
-        let terms = JoinTerms { cluster: &self.cluster, node: &node, incarnation, expires: EXPIRES };
+        let terms = JoinClaims { cluster: &self.cluster, node: &node, incarnation, expires: EXPIRES };
         JoinToken::derive(&JOIN_KEY, &terms)
     }
 
-    /// A certificate for somebody's key.
+    /// Issues a node certificate for `key`.
     pub fn certify(&self, key: &impl PublicKeyData, name: &str, role: Role, address: IpAddr) -> String {
         let node: NodeName = name.parse().unwrap();
         self.sign(key, &[node_dns(&node), role_dns(role)], Some(address))
     }
 
-    /// The same, for whole years: from the first of January of one to that of the other.
+    /// Issues a node certificate that is valid from 1 January of the year `from` to 1 January of `until`.
     pub fn certify_until(
         &self,
         key: &impl PublicKeyData,
@@ -166,11 +166,11 @@ impl World {
         STANDARD.encode(self.signer.public_key().as_ref())
     }
 
-    /// A certificate for the key that asks to join.
+    /// Issues a node certificate for the key in a join request.
     pub fn certify_request(&self, request: &JoinRequest, name: &str, role: Role, address: IpAddr) -> String {
         let der = CertificateSigningRequestDer::from(request.statement.csr.as_slice());
-        let asked = CertificateSigningRequestParams::from_der(&der).unwrap();
-        self.certify(&asked.public_key, name, role, address)
+        let csr = CertificateSigningRequestParams::from_der(&der).unwrap();
+        self.certify(&csr.public_key, name, role, address)
     }
 
     fn sign(&self, key: &impl PublicKeyData, names: &[String], address: Option<IpAddr>) -> String {
@@ -178,7 +178,7 @@ impl World {
         params.subject_alt_names.extend(address.map(SanType::IpAddress));
         // The same usages as the keyring issues.
         let has = |role| names.contains(&role_dns(role));
-        if names != [INSTALLER_DNS] {
+        if names != [CLI_DNS] {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         if !has(Role::Agent) && !has(Role::PublicAgent) {
@@ -187,7 +187,7 @@ impl World {
         params.signed_by(key, &self.ca).unwrap().pem()
     }
 
-    /// A node's folder with everything, and who it is.
+    /// Creates the directory of a node that has joined, and returns its identity and TLS configuration.
     pub fn enrolled(&self, name: &str, role: Role, last: u8) -> (Arc<Identity>, Tls) {
         let root = self.fresh(name, role, 1);
         let pki = root.join("var/lib/castrum/pki");
@@ -200,17 +200,17 @@ impl World {
         (identity, tls)
     }
 
-    /// A TLS client with a certificate of these names, or none.
+    /// Returns a TLS client with a certificate for `names`, or without one if `names` is empty.
     pub fn client(&self, names: &[String]) -> Arc<ClientConfig> {
         if names.is_empty() {
             return Arc::new(self.builder().with_no_client_auth());
         }
         let (pem, key) = self.pem(names);
-        self.client_showing(&pem, &key)
+        self.client_with_certificate(&pem, &key)
     }
 
-    /// A TLS client that trusts this cluster and shows a certificate with its key, whoever's.
-    pub fn client_showing(&self, pem: &str, key: &str) -> Arc<ClientConfig> {
+    /// Returns a TLS client that trusts this cluster and presents the given certificate and key.
+    pub fn client_with_certificate(&self, pem: &str, key: &str) -> Arc<ClientConfig> {
         let chain = vec![CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
         Arc::new(self.builder().with_client_auth_cert(chain, key).unwrap())
@@ -225,7 +225,7 @@ impl World {
             .with_root_certificates(roots)
     }
 
-    /// A certificate of these names and its key.
+    /// Returns a certificate for `names` and its key, in PEM.
     pub fn pem(&self, names: &[String]) -> (String, String) {
         let key = KeyPair::generate().unwrap();
         (self.sign(&key, names, None), key.serialize_pem())
@@ -236,7 +236,7 @@ impl World {
     }
 
     pub fn installer(&self) -> Arc<ClientConfig> {
-        self.client(&[INSTALLER_DNS.to_owned()])
+        self.client(&[CLI_DNS.to_owned()])
     }
 
     /// A running master, `number` from 1.
@@ -257,21 +257,25 @@ impl World {
     }
 
     pub fn manifest(&self, node: &str, generation: u64, bundle: Option<Blob>) -> SignedManifest {
-        let component = bundle.map(|blob| ComponentManifest { bundle: Some(blob), ..nothing() });
+        let component = bundle.map(|blob| ComponentManifest { bundle: Some(blob), ..empty_component() });
         self.manifest_of(node, generation, component)
     }
 
-    /// With something that is to be restored from a snapshot.
+    /// Returns a manifest with a component that restores `snapshot`.
     pub fn restoring(&self, node: &str, generation: u64, snapshot: &Blob) -> SignedManifest {
         let restore =
             RestoreManifest { id: "one".to_owned(), snapshot: snapshot.clone(), script: String::new() };
-        self.manifest_of(node, generation, Some(ComponentManifest { restore: Some(restore), ..nothing() }))
+        self.manifest_of(
+            node,
+            generation,
+            Some(ComponentManifest { restore: Some(restore), ..empty_component() }),
+        )
     }
 
-    /// With so many bytes of config.
+    /// Returns a manifest with `bytes` bytes of config.
     pub fn large_manifest(&self, node: &str, generation: u64, bytes: usize) -> SignedManifest {
         let config = BTreeMap::from([("large".to_owned(), "x".repeat(bytes))]);
-        self.manifest_of(node, generation, Some(ComponentManifest { config, ..nothing() }))
+        self.manifest_of(node, generation, Some(ComponentManifest { config, ..empty_component() }))
     }
 
     fn manifest_of(
@@ -280,7 +284,7 @@ impl World {
         generation: u64,
         component: Option<ComponentManifest>,
     ) -> SignedManifest {
-        self.seal(&Manifest {
+        self.sign_manifest(&Manifest {
             format_version: 1,
             cluster: self.cluster.clone(),
             cluster_name: "test".parse().unwrap(),
@@ -292,19 +296,19 @@ impl World {
             masters: self.masters.clone(),
             preflight: None,
             incarnation: None,
-            excused: BTreeSet::new(),
+            failed_peers: BTreeSet::new(),
             authorized_keys: Vec::new(),
-            probation: None,
-            orders: std::collections::BTreeMap::new(),
-            recall: std::collections::BTreeMap::new(),
+            bake: None,
+            member_operations: std::collections::BTreeMap::new(),
+            batch_rollback: std::collections::BTreeMap::new(),
             availability: Availability::Active,
             credentials: None,
-            components: component.map(ComponentManifest::sealed).map(Arc::new).into_iter().collect(),
+            components: component.map(ComponentManifest::with_digest).map(Arc::new).into_iter().collect(),
         })
     }
 
-    pub fn seal(&self, manifest: &Manifest) -> SignedManifest {
-        let manifest = manifest.clone().sealed();
+    pub fn sign_manifest(&self, manifest: &Manifest) -> SignedManifest {
+        let manifest = manifest.clone().with_digest();
         let text = serde_json::to_string(&manifest).unwrap();
         let (node, generation, content) = (manifest.node, manifest.generation, manifest.content);
         self.sign_again(SignedManifest {
@@ -316,7 +320,7 @@ impl World {
         })
     }
 
-    /// The same under a signature that fits its bytes, whatever was made of them.
+    /// Signs the bytes of a manifest again after a test modified them.
     pub fn sign_again(&self, signed: SignedManifest) -> SignedManifest {
         let signature = self.signer.sign(&signing_input("manifest", signed.manifest.as_bytes()));
         SignedManifest { signature: STANDARD.encode(signature.as_ref()), ..signed }
@@ -330,7 +334,7 @@ impl World {
             incarnation: "1".to_owned(),
             agent_version: "0".to_owned(),
             agent: None,
-            given_up: None,
+            failed_agent_update: None,
             boot_id: "boot".to_owned(),
             sequence,
             started_at: Timestamp(1),
@@ -342,16 +346,16 @@ impl World {
             certificates: BTreeMap::new(),
             preflight: None,
             credentials: None,
-            fell_back: None,
-            way_back: None,
+            rolled_back: None,
+            rollback_target: None,
             availability: None,
             problem: None,
             problem_since: None,
         }
     }
 
-    /// What the installer sees at a master.
-    pub async fn watch(&self, master: &Node, after: u64) -> WatchAnswer {
+    /// Watches a master as the CLI does.
+    pub async fn watch(&self, master: &Node, after: u64) -> WatchResponse {
         let (status, body) = self.get(&self.installer(), master, &format!("/v1/watch?after={after}")).await;
         assert_eq!(status, 200, "{}", String::from_utf8_lossy(&body));
         serde_json::from_slice(&body).unwrap()
@@ -359,19 +363,19 @@ impl World {
 
     pub async fn publish(&self, master: &Node, manifests: &[SignedManifest]) -> BTreeMap<String, String> {
         let body = serde_json::to_vec(manifests).unwrap();
-        let call = Ask { method: "PUT", path: "/v1/manifests", body: body.into() };
-        let (status, body) = ask(&self.installer(), master.address, call).await;
+        let call = TestRequest { method: "PUT", path: "/v1/manifests", body: body.into() };
+        let (status, body) = send(&self.installer(), master.address, call).await;
         assert_eq!(status, 200, "{}", String::from_utf8_lossy(&body));
-        let answer: PublishAnswer = serde_json::from_slice(&body).unwrap();
-        answer.refused.into_iter().map(|(node, why)| (node.to_string(), why)).collect()
+        let response: PublishResponse = serde_json::from_slice(&body).unwrap();
+        response.refused.into_iter().map(|(node, reason)| (node.to_string(), reason)).collect()
     }
 
     pub async fn get(&self, tls: &Arc<ClientConfig>, node: &Node, path: &str) -> (u16, Bytes) {
-        ask(tls, node.address, Ask { method: "GET", path, body: Bytes::new() }).await
+        send(tls, node.address, TestRequest { method: "GET", path, body: Bytes::new() }).await
     }
 }
 
-/// A node that runs; it ends when dropped.
+/// A running node, which stops when dropped.
 pub struct Node {
     pub ctx: Arc<Context>,
     pub tls: Tls,
@@ -379,14 +383,14 @@ pub struct Node {
     pub address: SocketAddr,
     pub status: watch::Sender<NodeStatus>,
     pub manifest: watch::Receiver<Option<SignedManifest>>,
-    pub peers: Arc<Peers>,
+    pub peers: Arc<FakePeerService>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Node {
     pub async fn start(identity: Arc<Identity>, tls: Tls, ip: IpAddr, limits: Limits) -> Self {
         let address = SocketAddr::new(ip, identity.api_port);
-        let listener = soon("bind", bind(address)).await;
+        let listener = with_deadline("bind", bind(address)).await;
         let name = identity.node.to_string();
         let own = NodeStatus {
             format_version: 1,
@@ -395,7 +399,7 @@ impl Node {
             incarnation: identity.incarnation.to_string(),
             agent_version: "0".to_owned(),
             agent: None,
-            given_up: None,
+            failed_agent_update: None,
             boot_id: "boot".to_owned(),
             sequence: 1,
             started_at: Timestamp(1),
@@ -407,20 +411,20 @@ impl Node {
             certificates: BTreeMap::new(),
             preflight: None,
             credentials: None,
-            fell_back: None,
-            way_back: None,
+            rolled_back: None,
+            rollback_target: None,
             availability: None,
             problem: None,
             problem_since: None,
         };
-        let peers: Arc<Peers> = Arc::default();
-        let (status, heard) = watch::channel(own);
+        let peers: Arc<FakePeerService> = Arc::default();
+        let (status, status_receiver) = watch::channel(own);
         let (newer, manifest) = watch::channel(None);
         let ctx = Context::with_limits(
             identity,
             tls.clone(),
             Arc::clone(&peers) as Arc<dyn PeerService>,
-            heard,
+            status_receiver,
             limits,
         )
         .unwrap();
@@ -432,14 +436,14 @@ impl Node {
         Self { ctx, tls, name, address, status, manifest, peers, tasks }
     }
 
-    pub fn say(&self, change: impl FnOnce(&mut NodeStatus)) {
+    pub fn update_status(&self, change: impl FnOnce(&mut NodeStatus)) {
         self.status.send_modify(|status| {
             status.sequence += 1;
             change(status);
         });
     }
 
-    /// Dies as a process does: all connections break.
+    /// Stops the node like a killed process, breaking all its connections.
     pub async fn kill(mut self) {
         for task in self.tasks.drain(..) {
             task.abort();
@@ -456,30 +460,30 @@ impl Drop for Node {
     }
 }
 
-fn nothing() -> ComponentManifest {
+fn empty_component() -> ComponentManifest {
     ComponentManifest {
         name: "thing".parse().unwrap(),
         wave: 0,
         requires: BTreeSet::new(),
         bundle: None,
         account: None,
-        folders: Vec::new(),
+        directories: Vec::new(),
         config: BTreeMap::new(),
         reload: std::collections::BTreeSet::new(),
-        first: std::collections::BTreeMap::new(),
+        bootstrap_config: std::collections::BTreeMap::new(),
         unit: None,
         membership: None,
-        facts: BTreeMap::new(),
+        outputs: BTreeMap::new(),
         checks: Vec::new(),
         restore: None,
         availability: None,
         credentials: None,
         digest: Digest::of(b""),
-        digests: castrum_model::manifest::Digests::default(),
+        digests: castrum_model::manifest::DigestCache::default(),
     }
 }
 
-/// A port that was just left may take a moment.
+/// Binds `address`, retrying because a port that was just released may still be in use.
 pub async fn bind(address: SocketAddr) -> TcpListener {
     loop {
         match TcpListener::bind(address).await {
@@ -489,24 +493,25 @@ pub async fn bind(address: SocketAddr) -> TcpListener {
     }
 }
 
-/// `etcd/token` is a fact for masters, `etcd/broken` one that cannot be read; availability can be set in `pool`.
+/// A fake peer service. Masters can read the output `etcd/token`, reading `etcd/broken` fails, and
+/// availability can be set in `pool`.
 #[derive(Default)]
-pub struct Peers {
-    /// What was set, of whom.
+pub struct FakePeerService {
+    /// The recorded availability changes.
     pub set: Mutex<Vec<(NodeName, Availability)>>,
-    /// Who is which member by now.
+    /// The recorded requests to remove stale members, each with the member to keep.
     pub superseded: Mutex<Vec<(NodeName, String)>>,
-    /// Who was seen off, and how far.
-    pub seen_off: Mutex<Vec<(NodeName, Leave)>>,
+    /// The recorded decommission requests.
+    pub decommissioned: Mutex<Vec<(NodeName, DecommissionStep)>>,
 }
 
-impl PeerService for Peers {
+impl PeerService for FakePeerService {
     fn roles(&self, component: &ComponentName, name: &str) -> Option<BTreeSet<Role>> {
         let known = component.as_str() == "etcd" && ["token", "broken"].contains(&name);
         known.then(|| BTreeSet::from([Role::Master]))
     }
 
-    fn read(&self, _: ComponentName, name: String) -> Served<'_, Value> {
+    fn read(&self, _: ComponentName, name: String) -> PeerFuture<'_, Value> {
         Box::pin(async move { if name == "token" { Ok(json!("sesame")) } else { Err("not yet".to_owned()) } })
     }
 
@@ -514,28 +519,28 @@ impl PeerService for Peers {
         &self,
         component: ComponentName,
         node: NodeName,
-        want: Availability,
-    ) -> Served<'_, ()> {
+        availability: Availability,
+    ) -> PeerFuture<'_, ()> {
         Box::pin(async move {
             if component.as_str() != "pool" {
-                return Err(format!("{component} is not here"));
+                return Err(format!("{component} is not installed on this node"));
             }
-            self.set.lock().unwrap().push((node, want));
+            self.set.lock().unwrap().push((node, availability));
             Ok(())
         })
     }
 
-    fn supersede(&self, _: ComponentName, node: NodeName, own: String) -> Served<'_, ()> {
+    fn remove_stale_members(&self, _: ComponentName, node: NodeName, own: String) -> PeerFuture<'_, ()> {
         Box::pin(async move {
             self.superseded.lock().unwrap().push((node, own));
             Ok(())
         })
     }
 
-    fn see_off(&self, node: NodeName, leave: Leave) -> Served<'_, Left> {
+    fn decommission(&self, node: NodeName, leave: DecommissionStep) -> PeerFuture<'_, DecommissionProgress> {
         Box::pin(async move {
-            self.seen_off.lock().unwrap().push((node, leave));
-            Ok(Left { members: 1, workload: 2 })
+            self.decommissioned.lock().unwrap().push((node, leave));
+            Ok(DecommissionProgress { members: 1, workload: 2 })
         })
     }
 }

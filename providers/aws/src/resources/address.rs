@@ -2,14 +2,14 @@
 
 use aws_sdk_ec2::types::{Address, DomainType, ResourceType};
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Change, Failure, Removed, ResourceSeen, Wanted};
+use castrum_provider::{Change, EnsureRequest, Failure, ObservedResource, RemoveOutcome};
 
-use crate::failure::{fault, gone, not_ready};
+use crate::failure::{api_error, ignore_not_found, not_ready};
 use crate::labels::pending;
-use crate::list::{Part, Scope};
-use crate::site::Place;
-use crate::status::{Found, settle};
-use crate::wait::{Pauses, until_ready};
+use crate::list::{OwnedObject, Scope};
+use crate::site::AwsProvider;
+use crate::status::{StatusBuilder, split_duplicates};
+use crate::wait::{Backoff, until_ready};
 
 pub(crate) const ADDRESS: &str = "address";
 
@@ -17,79 +17,89 @@ fn used(address: &Address) -> bool {
     address.association_id().is_some()
 }
 
-/// What the parts are as one resource.
-pub(crate) fn judge(place: &Place, path: &ResourcePath, parts: &[Part<Address>]) -> Option<ResourceSeen> {
-    let (kept, others) = settle(parts.to_vec(), used);
-    let kept = kept?;
-    place.learn(path, ADDRESS, &kept.id);
-    let mut found = Found::new(place, &kept);
+/// Derives the address's status from the listed objects.
+pub(crate) fn status_of(
+    aws: &AwsProvider,
+    path: &ResourcePath,
+    parts: &[OwnedObject<Address>],
+) -> Option<ObservedResource> {
+    let (primary, others) = split_duplicates(parts.to_vec(), used);
+    let primary = primary?;
+    aws.cache_id(path, ADDRESS, &primary.id);
+    let mut found = StatusBuilder::new(aws, &primary);
     found.duplicates(&others);
-    Some(found.seen())
+    Some(found.build())
 }
 
 /// Reads the current state of the resource.
-pub(crate) async fn look(place: &Place, path: &ResourcePath) -> Result<Option<ResourceSeen>, Failure> {
-    Ok(judge(place, path, &place.addresses(Scope::One(path)).await?))
+pub(crate) async fn observe(
+    aws: &AwsProvider,
+    path: &ResourcePath,
+) -> Result<Option<ObservedResource>, Failure> {
+    Ok(status_of(aws, path, &aws.addresses(Scope::One(path)).await?))
 }
 
-/// Makes the address.
-pub(crate) async fn ensure(place: &Place, wanted: &Wanted) -> Result<(Change, ResourceSeen), Failure> {
-    let path = &wanted.path;
-    let tags = place.tags(wanted, ADDRESS);
-    let (mut kept, mut rest) = settle(place.addresses(Scope::One(path)).await?, used);
+/// Allocates the address if it does not exist.
+pub(crate) async fn ensure(
+    aws: &AwsProvider,
+    request: &EnsureRequest,
+) -> Result<(Change, ObservedResource), Failure> {
+    let path = &request.path;
+    let tags = aws.tags(request, ADDRESS);
+    let (mut primary, mut duplicates) = split_duplicates(aws.addresses(Scope::One(path)).await?, used);
     let mut change = Change::Unchanged;
-    if kept.is_none() {
-        place.not_just_made(path, ADDRESS)?;
-        let call = place.ec2.allocate_address().domain(DomainType::Vpc);
-        let made = call.tag_specifications(pending(ResourceType::ElasticIp, &tags)).send().await;
-        let made = made.map_err(fault("AllocateAddress"))?;
-        place.made(path, ADDRESS, made.allocation_id().unwrap_or_default());
+    if primary.is_none() {
+        aws.require_not_recently_created(path, ADDRESS)?;
+        let call = aws.ec2.allocate_address().domain(DomainType::Vpc);
+        let response = call.tag_specifications(pending(ResourceType::ElasticIp, &tags)).send().await;
+        let response = response.map_err(api_error("AllocateAddress"))?;
+        aws.record_created(path, ADDRESS, response.allocation_id().unwrap_or_default());
         change = Change::Created;
-        // Somebody else may have made one at the same time.
-        let mut pauses = Pauses::new();
+        // List again, because a concurrent call may have allocated one too.
+        let mut backoff = Backoff::new();
         loop {
-            (kept, rest) = settle(place.addresses(Scope::One(path)).await?, used);
-            if kept.is_some() || !pauses.listing(place).await {
+            (primary, duplicates) = split_duplicates(aws.addresses(Scope::One(path)).await?, used);
+            if primary.is_some() || !backoff.wait_for_listing(aws).await {
                 break;
             }
         }
     }
-    let address = kept.ok_or_else(|| not_ready(format!("`{path}` is not in the listing yet")))?;
-    for other in rest.iter().filter(|other| !used(&other.it)) {
-        release(place, &other.id).await?;
+    let address = primary.ok_or_else(|| not_ready(format!("`{path}` is not yet listed by AWS")))?;
+    for other in duplicates.iter().filter(|other| !used(&other.inner)) {
+        release(aws, &other.id).await?;
     }
-    if place.retag(&address.id, &address.label, &tags).await? && change == Change::Unchanged {
+    if aws.retag(&address.id, &address.label, &tags).await? && change == Change::Unchanged {
         change = Change::Changed;
     }
-    Ok((change, until_ready(path, || look(place, path)).await?))
+    Ok((change, until_ready(path, || observe(aws, path)).await?))
 }
 
-async fn release(place: &Place, id: &str) -> Result<(), Failure> {
-    let call = place.ec2.release_address().allocation_id(id);
-    gone(call.send().await.map_err(fault("ReleaseAddress")).map(drop))?;
-    place.bury(id);
+async fn release(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
+    let call = aws.ec2.release_address().allocation_id(id);
+    ignore_not_found(call.send().await.map_err(api_error("ReleaseAddress")).map(drop))?;
+    aws.mark_deleted(id);
     Ok(())
 }
 
-/// Takes the address from its machine.
-pub(crate) async fn disassociate(place: &Place, address: &Address) -> Result<(), Failure> {
+/// Disassociates the address from its instance.
+pub(crate) async fn disassociate(aws: &AwsProvider, address: &Address) -> Result<(), Failure> {
     let Some(association) = address.association_id() else { return Ok(()) };
-    let call = place.ec2.disassociate_address().association_id(association);
-    gone(call.send().await.map_err(fault("DisassociateAddress")).map(drop))
+    let call = aws.ec2.disassociate_address().association_id(association);
+    ignore_not_found(call.send().await.map_err(api_error("DisassociateAddress")).map(drop))
 }
 
-/// Removes the address. One that a gateway has is in use; a machine is none the worse without it.
-pub(crate) async fn remove(place: &Place, path: &ResourcePath) -> Result<Removed, Failure> {
-    let all = place.addresses(Scope::One(path)).await?;
+/// Releases the address. Disassociates it from an instance first, but fails if a NAT gateway uses it.
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+    let all = aws.addresses(Scope::One(path)).await?;
     for address in &all {
-        let machine = address.it.instance_id().is_some_and(|id| !id.is_empty());
-        if used(&address.it) && !machine {
-            let by = address.it.network_interface_id().unwrap_or("something");
-            return Err(not_ready(format!("`{path}` is in use by a gateway, {by}")));
+        let machine = address.inner.instance_id().is_some_and(|id| !id.is_empty());
+        if used(&address.inner) && !machine {
+            let by = address.inner.network_interface_id().unwrap_or("unknown");
+            return Err(not_ready(format!("`{path}` is in use by a NAT gateway (network interface {by})")));
         }
-        disassociate(place, &address.it).await?;
-        release(place, &address.id).await?;
+        disassociate(aws, &address.inner).await?;
+        release(aws, &address.id).await?;
     }
-    place.removed(path);
-    Ok(if all.is_empty() { Removed::Absent } else { Removed::Removed })
+    aws.record_removed(path);
+    Ok(if all.is_empty() { RemoveOutcome::Absent } else { RemoveOutcome::Removed })
 }

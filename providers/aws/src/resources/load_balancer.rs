@@ -10,24 +10,24 @@ use aws_sdk_elasticloadbalancingv2::types::{
 };
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use castrum_model::network::{Port, Protocol};
-use castrum_provider::{Change, Failure, LoadBalancerSpec, Removed, ResourceSeen, Wanted};
+use castrum_provider::{Change, EnsureRequest, Failure, LoadBalancerSpec, ObservedResource, RemoveOutcome};
 
-use crate::failure::{fault, gone, not_ready, taken_name};
-use crate::labels::{Label, Tags, with_state};
-use crate::list::{Part, Scope};
+use crate::failure::{api_error, ignore_not_found, name_conflict, not_ready};
+use crate::labels::{OwnerTags, Tags, with_state};
+use crate::list::{OwnedObject, Scope};
 use crate::resources::firewall::GROUP;
 use crate::resources::load_balancer::list::{Balancer, Balancers, TARGETS, elb_tags, list, name};
 use crate::resources::network::VPC;
 use crate::resources::subnet::SUBNET;
-use crate::site::Place;
-use crate::status::{Found, change_of, settle};
-use crate::wait::{Pauses, until_ready};
+use crate::site::AwsProvider;
+use crate::status::{StatusBuilder, change_of, split_duplicates};
+use crate::wait::{Backoff, until_ready};
 
 const BALANCER: &str = "load-balancer";
 const LISTENER: &str = "listener";
 const CROSS_ZONE: &str = "load_balancing.cross_zone.enabled";
 
-/// What the names of resources are here.
+/// The AWS ids of the resources that a load balancer's spec refers to.
 struct Ids {
     vpc: String,
     subnets: BTreeSet<String>,
@@ -41,18 +41,18 @@ fn protocol(port: Port) -> ProtocolEnum {
     }
 }
 
-/// A port as it stands at the end of a name.
-fn word(port: Port) -> String {
+/// The name suffix for a port, such as `t443`.
+fn port_suffix(port: Port) -> String {
     format!("{}{}", &port.protocol.as_str()[..1], port.number)
 }
 
-/// A short word for a set of ports.
-fn state(ports: impl Iterator<Item = String>) -> String {
+/// A short digest of a set of ports.
+fn ports_digest(ports: impl Iterator<Item = String>) -> String {
     let ports: BTreeSet<String> = ports.collect();
     Digest::of(ports.into_iter().collect::<Vec<_>>().join(" ").as_bytes()).short().to_owned()
 }
 
-fn listener_word(listener: &Listener) -> String {
+fn listener_suffix(listener: &Listener) -> String {
     let protocol = listener.protocol().map(|it| it.as_str().to_lowercase()).unwrap_or_default();
     format!("{}{}", protocol.get(..1).unwrap_or_default(), listener.port().unwrap_or_default())
 }
@@ -61,255 +61,272 @@ fn forwards_to(listener: &Listener) -> Option<&str> {
     listener.default_actions().iter().find_map(|action| action.target_group_arn.as_deref())
 }
 
-/// What the parts are as one resource.
-pub(crate) fn judge(place: &Place, path: &ResourcePath, parts: &Balancers) -> Option<ResourceSeen> {
+/// Derives the load balancer's status from the listed objects.
+pub(crate) fn status_of(
+    aws: &AwsProvider,
+    path: &ResourcePath,
+    parts: &Balancers,
+) -> Option<ObservedResource> {
     let targets: Vec<&str> = parts.targets.iter().map(|targets| targets.id.as_str()).collect();
     let Some(balancer) = parts.balancers.first() else {
-        return targets.first().map(|id| Found::remnant(path, id, "group of targets").seen());
+        return targets.first().map(|id| StatusBuilder::remnant(path, id, "target group").build());
     };
-    let mut found = Found::new(place, balancer);
-    match balancer.it.it.state().and_then(|state| state.code()) {
+    let mut found = StatusBuilder::new(aws, balancer);
+    match balancer.inner.inner.state().and_then(|state| state.code()) {
         Some(LoadBalancerStateEnum::Active) => {}
-        Some(LoadBalancerStateEnum::Provisioning) => found.lacks("it is being made"),
-        _ => found.lacks("it does not work, says the service"),
+        Some(LoadBalancerStateEnum::Provisioning) => found.add_problem("it is being created"),
+        _ => found.add_problem("AWS reports that it is not working"),
     }
-    let listeners = &balancer.it.listeners;
-    let declared = balancer.label.state.as_deref() == Some(&state(listeners.iter().map(listener_word)));
-    found.must(declared, "its ports are not those that were declared");
-    let lead = |listener: &Listener| forwards_to(listener).is_some_and(|to| targets.contains(&to));
-    let leads = listeners.iter().all(lead);
-    found.must(leads, "it hands on to something that was not declared");
-    // A late look shows fewer: whoever registered with those only would be missing from the others for good.
-    if declared && leads {
-        place.learn(path, TARGETS, &targets.join(" "));
+    let listeners = &balancer.inner.listeners;
+    let declared =
+        balancer.label.state.as_deref() == Some(&ports_digest(listeners.iter().map(listener_suffix)));
+    found.require(declared, "its ports differ from the declared ones");
+    let forwards_to_owned =
+        |listener: &Listener| forwards_to(listener).is_some_and(|to| targets.contains(&to));
+    let all_owned = listeners.iter().all(forwards_to_owned);
+    found.require(all_owned, "it forwards to an undeclared target");
+    // Cache only a complete list. With a stale, partial one, a new machine would never be registered with the
+    // missing target groups.
+    if declared && all_owned {
+        aws.cache_id(path, TARGETS, &targets.join(" "));
     }
-    Some(found.seen())
+    Some(found.build())
 }
 
-/// The balancer as it is now.
-pub(crate) async fn look(place: &Place, path: &ResourcePath) -> Result<Option<ResourceSeen>, Failure> {
-    Ok(judge(place, path, &list(place, Scope::One(path)).await?))
+/// Reads the current state of the load balancer.
+pub(crate) async fn observe(
+    aws: &AwsProvider,
+    path: &ResourcePath,
+) -> Result<Option<ObservedResource>, Failure> {
+    Ok(status_of(aws, path, &list(aws, Scope::One(path)).await?))
 }
 
-async fn ids(place: &Place, spec: &LoadBalancerSpec) -> Result<Ids, Failure> {
-    let vpc = place.resolve(&place.path(ResourceKind::Network, &spec.network), VPC).await?;
-    let subnets = place.resolve_all(ResourceKind::Subnet, SUBNET, &spec.subnets).await?.into_iter().collect();
-    let groups =
-        place.resolve_all(ResourceKind::Firewall, GROUP, &spec.firewalls).await?.into_iter().collect();
+async fn ids(aws: &AwsProvider, spec: &LoadBalancerSpec) -> Result<Ids, Failure> {
+    let vpc = aws.resolve(&aws.path(ResourceKind::Network, &spec.network), VPC).await?;
+    let subnets = aws.resolve_all(ResourceKind::Subnet, SUBNET, &spec.subnets).await?.into_iter().collect();
+    let groups = aws.resolve_all(ResourceKind::Firewall, GROUP, &spec.firewalls).await?.into_iter().collect();
     Ok(Ids { vpc, subnets, groups })
 }
 
-/// Makes the balancer, or what is missing of it.
+/// Creates the load balancer or its missing parts.
 pub(crate) async fn ensure(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &LoadBalancerSpec,
-) -> Result<(Change, ResourceSeen), Failure> {
-    let ids = ids(place, spec).await?;
-    let before = list(place, Scope::One(&wanted.path)).await?;
+) -> Result<(Change, ObservedResource), Failure> {
+    let ids = ids(aws, spec).await?;
+    let before = list(aws, Scope::One(&request.path)).await?;
     let created = before.balancers.is_empty();
-    let tags = with_state(place.tags(wanted, BALANCER), &state(spec.ports.iter().copied().map(word)));
-    let balancer = match settle(before.balancers.clone(), |_| false).0 {
+    let tags =
+        with_state(aws.tags(request, BALANCER), &ports_digest(spec.ports.iter().copied().map(port_suffix)));
+    let balancer = match split_duplicates(before.balancers.clone(), |_| false).0 {
         Some(balancer) => balancer,
-        None => create(place, &wanted.path, &ids, &tags).await?,
+        None => create(aws, &request.path, &ids, &tags).await?,
     };
-    let mut touched = ensure_place(place, &balancer, &ids).await?;
-    touched |= ensure_cross_zone(place, &balancer.id).await?;
-    touched |= ensure_ports(place, wanted, spec, &balancer, &before, &ids.vpc).await?;
-    touched |= retag(place, &balancer.id, &balancer.label, &tags).await?;
-    let change = change_of(created, touched);
-    Ok((change, until_ready(&wanted.path, || look(place, &wanted.path)).await?))
+    let mut changed = ensure_networking(aws, &balancer, &ids).await?;
+    changed |= ensure_cross_zone(aws, &balancer.id).await?;
+    changed |= ensure_ports(aws, request, spec, &balancer, &before, &ids.vpc).await?;
+    changed |= retag(aws, &balancer.id, &balancer.label, &tags).await?;
+    let change = change_of(created, changed);
+    Ok((change, until_ready(&request.path, || observe(aws, &request.path)).await?))
 }
 
 async fn create(
-    place: &Place,
+    aws: &AwsProvider,
     path: &ResourcePath,
     ids: &Ids,
     tags: &Tags,
-) -> Result<Part<Balancer>, Failure> {
-    let name = name(&place.cluster, path);
-    let call = place.elb.create_load_balancer().name(&name).r#type(LoadBalancerTypeEnum::Network);
+) -> Result<OwnedObject<Balancer>, Failure> {
+    let name = name(&aws.cluster, path);
+    let call = aws.elb.create_load_balancer().name(&name).r#type(LoadBalancerTypeEnum::Network);
     let call = call.scheme(LoadBalancerSchemeEnum::InternetFacing).set_tags(Some(elb_tags(tags)));
     let call = call.set_subnets(Some(ids.subnets.iter().cloned().collect()));
     let groups = (!ids.groups.is_empty()).then(|| ids.groups.iter().cloned().collect());
-    match call.set_security_groups(groups).send().await.map_err(fault("CreateLoadBalancer")) {
-        Err(fault) if fault.is(&["DuplicateLoadBalancerName*"]) => {
-            return Err(taken_name("load balancer", &name));
+    match call.set_security_groups(groups).send().await.map_err(api_error("CreateLoadBalancer")) {
+        Err(fault) if fault.has_code(&["DuplicateLoadBalancerName*"]) => {
+            return Err(name_conflict("load balancer", &name));
         }
-        made => drop(made?),
+        response => drop(response?),
     }
-    let mut pauses = Pauses::new();
+    let mut backoff = Backoff::new();
     loop {
-        if let Some(balancer) = list(place, Scope::One(path)).await?.balancers.into_iter().next() {
+        if let Some(balancer) = list(aws, Scope::One(path)).await?.balancers.into_iter().next() {
             return Ok(balancer);
         }
-        if !pauses.listing(place).await {
-            return Err(not_ready(format!("`{path}` is not in the listing yet, or has lost its labels")));
+        if !backoff.wait_for_listing(aws).await {
+            return Err(not_ready(format!("`{path}` is not yet listed by AWS, or its tags were removed")));
         }
     }
 }
 
-/// Subnets and firewalls.
-async fn ensure_place(place: &Place, balancer: &Part<Balancer>, ids: &Ids) -> Result<bool, Failure> {
-    let mut touched = false;
-    let zones = balancer.it.it.availability_zones().iter();
+/// Reconciles the load balancer's subnets and security groups.
+async fn ensure_networking(
+    aws: &AwsProvider,
+    balancer: &OwnedObject<Balancer>,
+    ids: &Ids,
+) -> Result<bool, Failure> {
+    let mut changed = false;
+    let zones = balancer.inner.inner.availability_zones().iter();
     let subnets: BTreeSet<String> = zones.filter_map(|zone| zone.subnet_id.clone()).collect();
     if subnets != ids.subnets {
-        let call = place.elb.set_subnets().load_balancer_arn(&balancer.id);
+        let call = aws.elb.set_subnets().load_balancer_arn(&balancer.id);
         let call = call.set_subnets(Some(ids.subnets.iter().cloned().collect()));
-        call.send().await.map_err(fault("SetSubnets"))?;
-        touched = true;
+        call.send().await.map_err(api_error("SetSubnets"))?;
+        changed = true;
     }
-    let groups: BTreeSet<String> = balancer.it.it.security_groups().iter().cloned().collect();
+    let groups: BTreeSet<String> = balancer.inner.inner.security_groups().iter().cloned().collect();
     if groups != ids.groups {
-        let call = place.elb.set_security_groups().load_balancer_arn(&balancer.id);
+        let call = aws.elb.set_security_groups().load_balancer_arn(&balancer.id);
         let call = call.set_security_groups(Some(ids.groups.iter().cloned().collect()));
-        call.send().await.map_err(fault("SetSecurityGroups"))?;
-        touched = true;
+        call.send().await.map_err(api_error("SetSecurityGroups"))?;
+        changed = true;
     }
-    Ok(touched)
+    Ok(changed)
 }
 
-/// Machines of all zones get their share, however few are in one.
-async fn ensure_cross_zone(place: &Place, arn: &str) -> Result<bool, Failure> {
-    let asked = place.elb.describe_load_balancer_attributes().load_balancer_arn(arn).send().await;
-    let asked = asked.map_err(fault("DescribeLoadBalancerAttributes"))?;
-    let mut set = asked.attributes().iter().filter(|attribute| attribute.key() == Some(CROSS_ZONE));
+/// Enables cross-zone load balancing, so that traffic is spread evenly over the machines of all zones.
+async fn ensure_cross_zone(aws: &AwsProvider, arn: &str) -> Result<bool, Failure> {
+    let attributes = aws.elb.describe_load_balancer_attributes().load_balancer_arn(arn).send().await;
+    let attributes = attributes.map_err(api_error("DescribeLoadBalancerAttributes"))?;
+    let mut set = attributes.attributes().iter().filter(|attribute| attribute.key() == Some(CROSS_ZONE));
     if set.any(|attribute| attribute.value() == Some("true")) {
         return Ok(false);
     }
     let on = LoadBalancerAttribute::builder().key(CROSS_ZONE).value("true").build();
-    let call = place.elb.modify_load_balancer_attributes().load_balancer_arn(arn).attributes(on);
-    call.send().await.map_err(fault("ModifyLoadBalancerAttributes"))?;
+    let call = aws.elb.modify_load_balancer_attributes().load_balancer_arn(arn).attributes(on);
+    call.send().await.map_err(api_error("ModifyLoadBalancerAttributes"))?;
     Ok(true)
 }
 
-/// One listener and one group of targets for each port, and none for others.
+/// Ensures one listener and one target group per port, and deletes all others.
 async fn ensure_ports(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &LoadBalancerSpec,
-    balancer: &Part<Balancer>,
+    balancer: &OwnedObject<Balancer>,
     before: &Balancers,
     vpc: &str,
 ) -> Result<bool, Failure> {
-    let mut touched = false;
-    let mut kept = BTreeSet::new();
+    let mut changed = false;
+    let mut in_use = BTreeSet::new();
     for port in spec.ports.iter().copied() {
-        let name = format!("{}-{}", name(&place.cluster, &wanted.path), word(port));
-        let tags = place.tags(wanted, TARGETS);
-        let there =
-            before.targets.iter().find(|targets| targets.it.it.target_group_name.as_deref() == Some(&*name));
-        let targets = if let Some(targets) = there {
-            touched |= retag(place, &targets.id, &targets.label, &tags).await?;
+        let name = format!("{}-{}", name(&aws.cluster, &request.path), port_suffix(port));
+        let tags = aws.tags(request, TARGETS);
+        let existing = before
+            .targets
+            .iter()
+            .find(|targets| targets.inner.inner.target_group_name.as_deref() == Some(&*name));
+        let targets = if let Some(targets) = existing {
+            changed |= retag(aws, &targets.id, &targets.label, &tags).await?;
             targets.id.clone()
         } else {
-            touched = true;
-            create_targets(place, &name, port, vpc, &tags).await?
+            changed = true;
+            create_targets(aws, &name, port, vpc, &tags).await?
         };
-        touched |= ensure_listener(place, wanted, balancer, port, &targets).await?;
-        kept.insert(targets);
+        changed |= ensure_listener(aws, request, balancer, port, &targets).await?;
+        in_use.insert(targets);
     }
-    for listener in &balancer.it.listeners {
-        if !spec.ports.iter().any(|port| word(*port) == listener_word(listener)) {
-            delete_listener(place, listener).await?;
-            touched = true;
+    for listener in &balancer.inner.listeners {
+        if !spec.ports.iter().any(|port| port_suffix(*port) == listener_suffix(listener)) {
+            delete_listener(aws, listener).await?;
+            changed = true;
         }
     }
-    for targets in before.targets.iter().filter(|targets| !kept.contains(&targets.id)) {
-        delete_targets(place, &targets.id).await?;
-        touched = true;
+    for targets in before.targets.iter().filter(|targets| !in_use.contains(&targets.id)) {
+        delete_targets(aws, &targets.id).await?;
+        changed = true;
     }
-    Ok(touched)
+    Ok(changed)
 }
 
 async fn create_targets(
-    place: &Place,
+    aws: &AwsProvider,
     name: &str,
     port: Port,
     vpc: &str,
     tags: &Tags,
 ) -> Result<String, Failure> {
-    let call = place.elb.create_target_group().name(name).protocol(protocol(port)).port(port.number.into());
+    let call = aws.elb.create_target_group().name(name).protocol(protocol(port)).port(port.number.into());
     let call =
         call.vpc_id(vpc).target_type(TargetTypeEnum::Instance).health_check_protocol(ProtocolEnum::Tcp);
-    match call.set_tags(Some(elb_tags(tags))).send().await.map_err(fault("CreateTargetGroup")) {
-        Err(fault) if fault.is(&["DuplicateTargetGroupName*"]) => Err(taken_name("group of targets", name)),
-        made => {
-            let made = made?;
-            let arn = made.target_groups().first().and_then(TargetGroup::target_group_arn);
+    match call.set_tags(Some(elb_tags(tags))).send().await.map_err(api_error("CreateTargetGroup")) {
+        Err(fault) if fault.has_code(&["target group"]) => Err(name_conflict("group of targets", name)),
+        response => {
+            let response = response?;
+            let arn = response.target_groups().first().and_then(TargetGroup::target_group_arn);
             Ok(arn.unwrap_or_default().to_owned())
         }
     }
 }
 
 async fn ensure_listener(
-    place: &Place,
-    wanted: &Wanted,
-    balancer: &Part<Balancer>,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
+    balancer: &OwnedObject<Balancer>,
     port: Port,
     targets: &str,
 ) -> Result<bool, Failure> {
-    let there = balancer.it.listeners.iter().find(|listener| listener.port() == Some(port.number.into()));
-    if let Some(listener) = there {
-        if listener_word(listener) == word(port) && forwards_to(listener) == Some(targets) {
+    let existing =
+        balancer.inner.listeners.iter().find(|listener| listener.port() == Some(port.number.into()));
+    if let Some(listener) = existing {
+        if listener_suffix(listener) == port_suffix(port) && forwards_to(listener) == Some(targets) {
             return Ok(false);
         }
-        delete_listener(place, listener).await?;
+        delete_listener(aws, listener).await?;
     }
     let action = Action::builder().r#type(ActionTypeEnum::Forward).target_group_arn(targets).build();
-    let call = place.elb.create_listener().load_balancer_arn(&balancer.id).protocol(protocol(port));
+    let call = aws.elb.create_listener().load_balancer_arn(&balancer.id).protocol(protocol(port));
     let call = call.port(port.number.into()).default_actions(action);
-    let call = call.set_tags(Some(elb_tags(&place.tags(wanted, LISTENER))));
-    match call.send().await.map_err(fault("CreateListener")) {
-        Err(fault) if fault.is(&["DuplicateListener*"]) => {}
-        made => drop(made?),
+    let call = call.set_tags(Some(elb_tags(&aws.tags(request, LISTENER))));
+    match call.send().await.map_err(api_error("CreateListener")) {
+        Err(fault) if fault.has_code(&["DuplicateListener*"]) => {}
+        response => drop(response?),
     }
     Ok(true)
 }
 
-async fn retag(place: &Place, arn: &str, label: &Label, tags: &Tags) -> Result<bool, Failure> {
-    if label.carries(tags) {
+async fn retag(aws: &AwsProvider, arn: &str, label: &OwnerTags, tags: &Tags) -> Result<bool, Failure> {
+    if label.matches(tags) {
         return Ok(false);
     }
-    let call = place.elb.add_tags().resource_arns(arn).set_tags(Some(elb_tags(tags)));
-    call.send().await.map_err(fault("AddTags"))?;
+    let call = aws.elb.add_tags().resource_arns(arn).set_tags(Some(elb_tags(tags)));
+    call.send().await.map_err(api_error("AddTags"))?;
     Ok(true)
 }
 
-async fn delete_listener(place: &Place, listener: &Listener) -> Result<(), Failure> {
-    let call = place.elb.delete_listener().set_listener_arn(listener.listener_arn.clone());
-    gone(call.send().await.map_err(fault("DeleteListener")).map(drop))
+async fn delete_listener(aws: &AwsProvider, listener: &Listener) -> Result<(), Failure> {
+    let call = aws.elb.delete_listener().set_listener_arn(listener.listener_arn.clone());
+    ignore_not_found(call.send().await.map_err(api_error("DeleteListener")).map(drop))
 }
 
-async fn delete_targets(place: &Place, arn: &str) -> Result<(), Failure> {
-    let call = place.elb.delete_target_group().target_group_arn(arn);
-    gone(call.send().await.map_err(fault("DeleteTargetGroup")).map(drop))
+async fn delete_targets(aws: &AwsProvider, arn: &str) -> Result<(), Failure> {
+    let call = aws.elb.delete_target_group().target_group_arn(arn);
+    ignore_not_found(call.send().await.map_err(api_error("DeleteTargetGroup")).map(drop))
 }
 
-/// Removes the balancer, its listeners and its groups of targets.
-pub(crate) async fn remove(place: &Place, path: &ResourcePath) -> Result<Removed, Failure> {
-    let all = list(place, Scope::One(path)).await?;
+/// Deletes the load balancer, its listeners and its target groups.
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+    let all = list(aws, Scope::One(path)).await?;
     if all.balancers.is_empty() && all.targets.is_empty() {
-        place.removed(path);
-        return Ok(Removed::Absent);
+        aws.record_removed(path);
+        return Ok(RemoveOutcome::Absent);
     }
     for balancer in &all.balancers {
-        for listener in &balancer.it.listeners {
-            delete_listener(place, listener).await?;
+        for listener in &balancer.inner.listeners {
+            delete_listener(aws, listener).await?;
         }
-        let call = place.elb.delete_load_balancer().load_balancer_arn(&balancer.id);
-        gone(call.send().await.map_err(fault("DeleteLoadBalancer")).map(drop))?;
+        let call = aws.elb.delete_load_balancer().load_balancer_arn(&balancer.id);
+        ignore_not_found(call.send().await.map_err(api_error("DeleteLoadBalancer")).map(drop))?;
     }
     for targets in &all.targets {
-        delete_targets(place, &targets.id).await?;
+        delete_targets(aws, &targets.id).await?;
     }
-    let mut pauses = Pauses::new();
-    while !list(place, Scope::One(path)).await?.balancers.is_empty() {
-        pauses.pause(|| format!("`{path}` is being removed")).await?;
+    let mut backoff = Backoff::new();
+    while !list(aws, Scope::One(path)).await?.balancers.is_empty() {
+        backoff.wait(|| format!("`{path}` is still being deleted")).await?;
     }
-    place.removed(path);
-    Ok(Removed::Removed)
+    aws.record_removed(path);
+    Ok(RemoveOutcome::Removed)
 }
 
 #[cfg(test)]
@@ -327,39 +344,49 @@ mod tests {
     }
 
     #[test]
-    fn listeners_and_ports_have_the_same_words() {
+    fn listeners_and_ports_have_the_same_digest() {
         let ports =
             [(443, Protocol::Tcp), (53, Protocol::Udp)].map(|(number, protocol)| Port { number, protocol });
         let listeners = [listener(ProtocolEnum::Udp, 53), listener(ProtocolEnum::Tcp, 443)];
-        assert_eq!(ports.map(word), ["t443", "u53"]);
-        assert_eq!(state(ports.into_iter().map(word)), state(listeners.iter().map(listener_word)));
-        assert_ne!(state(ports[..1].iter().copied().map(word)), state(listeners.iter().map(listener_word)));
+        assert_eq!(ports.map(port_suffix), ["t443", "u53"]);
+        assert_eq!(
+            ports_digest(ports.into_iter().map(port_suffix)),
+            ports_digest(listeners.iter().map(listener_suffix))
+        );
+        assert_ne!(
+            ports_digest(ports[..1].iter().copied().map(port_suffix)),
+            ports_digest(listeners.iter().map(listener_suffix))
+        );
     }
 
     #[tokio::test]
-    async fn groups_of_targets_are_learnt_from_a_look_that_shows_all_of_them() {
+    async fn target_groups_are_cached_only_from_a_complete_listing() {
         let settings = serde_json::json!({ "admin": ["203.0.113.0/24"], "region": "eu-central-1" });
         let settings = Settings::read(&serde_json::from_value(settings).expect("an object")).expect("valid");
-        let clients = client::connect(&settings).await.expect("nobody is asked");
+        let clients = client::connect(&settings).await.expect("building clients needs no network");
         let cluster = ClusterId::from_bytes([7; 6]);
-        let place = Place::new(cluster.clone(), "here".parse().expect("a name"), settings, clients);
+        let aws = AwsProvider::new(cluster.clone(), "here".parse().expect("a name"), settings, clients);
         let path: ResourcePath = "here/load-balancer/edge".parse().expect("a path");
         let tags = labels::tags(&cluster, &path, &Digest::of(b"spec"), BALANCER);
-        let tags = with_state(tags, &state(["t443".to_owned()].into_iter()));
-        let label = Label::read(&cluster, tags.iter().map(|(key, value)| (*key, value.as_str())));
+        let tags = with_state(tags, &ports_digest(["t443".to_owned()].into_iter()));
+        let label = OwnerTags::read(&cluster, tags.iter().map(|(key, value)| (*key, value.as_str())));
         let label = label.expect("ours");
         let action = Action::builder().r#type(ActionTypeEnum::Forward).target_group_arn("arn-1").build();
         let listener = Listener::builder().protocol(ProtocolEnum::Tcp).port(443).default_actions(action);
-        let it = Balancer { it: LoadBalancer::builder().build(), listeners: vec![listener.build()] };
-        let balancers = vec![Part { label: label.clone(), id: "arn-0".to_owned(), it }];
-        let it = Targets { it: TargetGroup::builder().build(), machines: BTreeSet::new() };
-        let targets = vec![Part { label, id: "arn-1".to_owned(), it }];
+        let it = Balancer { inner: LoadBalancer::builder().build(), listeners: vec![listener.build()] };
+        let balancers = vec![OwnedObject { label: label.clone(), id: "arn-0".to_owned(), inner: it }];
+        let it = Targets { inner: TargetGroup::builder().build(), machines: BTreeSet::new() };
+        let targets = vec![OwnedObject { label, id: "arn-1".to_owned(), inner: it }];
         let early = Balancers { balancers: balancers.clone(), targets: Vec::new() };
-        assert!(!judge(&place, &path, &early).expect("it is there").ready);
-        assert_eq!(place.known(&path, TARGETS), None, "a machine would register with none");
-        judge(&place, &path, &Balancers { balancers, targets });
-        assert_eq!(place.known(&path, TARGETS).as_deref(), Some("arn-1"));
-        judge(&place, &path, &early);
-        assert_eq!(place.known(&path, TARGETS).as_deref(), Some("arn-1"), "a late look takes nothing away");
+        assert!(!status_of(&aws, &path, &early).expect("the load balancer exists").ready);
+        assert_eq!(aws.cached_id(&path, TARGETS), None, "an incomplete list must not be cached");
+        status_of(&aws, &path, &Balancers { balancers, targets });
+        assert_eq!(aws.cached_id(&path, TARGETS).as_deref(), Some("arn-1"));
+        status_of(&aws, &path, &early);
+        assert_eq!(
+            aws.cached_id(&path, TARGETS).as_deref(),
+            Some("arn-1"),
+            "a stale listing must not clear the cache"
+        );
     }
 }

@@ -5,39 +5,39 @@ use aws_sdk_ec2::types::{
     VpcState,
 };
 use castrum_model::names::{ClusterId, ResourcePath};
-use castrum_provider::{Change, Failure, NetworkSpec, Removed, ResourceSeen, Wanted};
+use castrum_provider::{Change, EnsureRequest, Failure, NetworkSpec, ObservedResource, RemoveOutcome};
 
-use crate::failure::{fault, gone, invalid, not_ready};
+use crate::failure::{api_error, ignore_not_found, invalid, not_ready};
 use crate::labels::pending;
-use crate::list::{Part, Scope, filter};
-use crate::site::{LIVES, Place};
-use crate::status::{Found, settle};
-use crate::wait::{Pauses, until_ready};
+use crate::list::{OwnedObject, Scope, filter};
+use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
+use crate::status::{StatusBuilder, split_duplicates};
+use crate::wait::{Backoff, until_ready};
 
 pub(crate) const VPC: &str = "vpc";
 pub(crate) const PUBLIC: &str = "public-route-table";
 const GATEWAY: &str = "internet-gateway";
-/// Everywhere.
-pub(crate) const WORLD: &str = "0.0.0.0/0";
+/// The range of all IPv4 addresses.
+pub(crate) const ANY_IPV4: &str = "0.0.0.0/0";
 
-/// What a network consists of.
+/// The AWS objects that make up a network.
 #[derive(Debug, Default)]
 pub(crate) struct Parts {
-    pub(crate) vpcs: Vec<Part<Vpc>>,
-    pub(crate) gateways: Vec<Part<InternetGateway>>,
-    pub(crate) tables: Vec<Part<RouteTable>>,
+    pub(crate) vpcs: Vec<OwnedObject<Vpc>>,
+    pub(crate) gateways: Vec<OwnedObject<InternetGateway>>,
+    pub(crate) tables: Vec<OwnedObject<RouteTable>>,
 }
 
-/// The range of a network that the blueprint gives none: the second number comes from the cluster's id.
-pub(crate) fn range(cluster: &ClusterId) -> String {
+/// The default range of a network without `cidr`. The second octet is derived from the cluster id.
+pub(crate) fn default_cidr(cluster: &ClusterId) -> String {
     let number = u8::from_str_radix(&cluster.as_str()[..2], 16).unwrap_or_default();
     format!("10.{number}.0.0/16")
 }
 
-async fn parts(place: &Place, path: &ResourcePath) -> Result<Parts, Failure> {
+async fn parts(aws: &AwsProvider, path: &ResourcePath) -> Result<Parts, Failure> {
     let scope = Scope::One(path);
     let (vpcs, gateways, tables) =
-        tokio::try_join!(place.vpcs(scope), place.internet_gateways(scope), place.route_tables(scope))?;
+        tokio::try_join!(aws.vpcs(scope), aws.internet_gateways(scope), aws.route_tables(scope))?;
     Ok(Parts { vpcs, gateways, tables })
 }
 
@@ -45,313 +45,329 @@ fn attached(gateway: &InternetGateway) -> Option<&str> {
     gateway.attachments().iter().find_map(|attachment| attachment.vpc_id())
 }
 
-/// Where the table leads what is for the world, and whether anybody is there.
-pub(crate) fn way_out(table: &RouteTable) -> Option<(&str, bool)> {
-    let route = table.routes().iter().find(|route| route.destination_cidr_block() == Some(WORLD))?;
+/// The target of the table's default route, and whether the route is active (not a blackhole).
+pub(crate) fn default_route(table: &RouteTable) -> Option<(&str, bool)> {
+    let route = table.routes().iter().find(|route| route.destination_cidr_block() == Some(ANY_IPV4))?;
     let target = route.gateway_id().or(route.nat_gateway_id()).unwrap_or_default();
     Some((target, route.state() != Some(&RouteState::Blackhole)))
 }
 
-/// The VPC that stays: the one whose gateway is there.
-fn choose(parts: &Parts) -> (Option<Part<Vpc>>, Vec<Part<Vpc>>) {
-    let used = |vpc: &Vpc| parts.gateways.iter().any(|gateway| attached(&gateway.it) == vpc.vpc_id());
-    settle(parts.vpcs.clone(), used)
+/// Splits VPCs into the one to keep, preferably one with an attached gateway, and its duplicates.
+fn choose(parts: &Parts) -> (Option<OwnedObject<Vpc>>, Vec<OwnedObject<Vpc>>) {
+    let used = |vpc: &Vpc| parts.gateways.iter().any(|gateway| attached(&gateway.inner) == vpc.vpc_id());
+    split_duplicates(parts.vpcs.clone(), used)
 }
 
 /// Splits route tables into the one to keep and its duplicates.
 pub(crate) fn choose_table(
-    tables: Vec<Part<RouteTable>>,
-) -> (Option<Part<RouteTable>>, Vec<Part<RouteTable>>) {
-    settle(tables, |table| !table.associations().is_empty())
+    tables: Vec<OwnedObject<RouteTable>>,
+) -> (Option<OwnedObject<RouteTable>>, Vec<OwnedObject<RouteTable>>) {
+    split_duplicates(tables, |table| !table.associations().is_empty())
 }
 
 /// The status of a network. It names every duplicate that [`ensure`] will delete.
-pub(crate) fn judge(place: &Place, path: &ResourcePath, parts: &Parts) -> Option<ResourceSeen> {
+pub(crate) fn status_of(aws: &AwsProvider, path: &ResourcePath, parts: &Parts) -> Option<ObservedResource> {
     let (vpc, other_vpcs) = choose(parts);
     let is_attached =
         |gateway: &InternetGateway| vpc.as_ref().is_some_and(|vpc| attached(gateway) == Some(&vpc.id));
-    let (gateway, other_gateways) = settle(parts.gateways.clone(), is_attached);
+    let (gateway, other_gateways) = split_duplicates(parts.gateways.clone(), is_attached);
     let (table, other_tables) = choose_table(parts.tables.clone());
     let mut found = match (&vpc, &gateway, &table) {
-        (Some(vpc), ..) => Found::new(place, vpc),
-        (None, Some(gateway), _) => Found::remnant(path, &gateway.id, "internet gateway"),
-        (None, None, Some(table)) => Found::remnant(path, &table.id, "route table"),
+        (Some(vpc), ..) => StatusBuilder::new(aws, vpc),
+        (None, Some(gateway), _) => StatusBuilder::remnant(path, &gateway.id, "internet gateway"),
+        (None, None, Some(table)) => StatusBuilder::remnant(path, &table.id, "route table"),
         (None, None, None) => return None,
     };
     found.duplicates(&other_vpcs);
     found.duplicates(&other_gateways);
     found.duplicates(&other_tables);
-    let Some(vpc) = &vpc else { return Some(found.seen()) };
-    place.learn(path, VPC, &vpc.id);
-    found.must(vpc.it.state() != Some(&VpcState::Pending), "it is being made");
-    let gateway = gateway.filter(|gateway| is_attached(&gateway.it));
-    found.must(gateway.is_some(), "its internet gateway is missing");
-    if let Some(table) = table.filter(|table| table.it.vpc_id() == Some(&vpc.id)) {
-        place.learn(path, PUBLIC, &table.id);
-        let leads = gateway.is_some_and(|gateway| way_out(&table.it) == Some((&gateway.id, true)));
-        found.must(leads, "its route table leads nowhere");
+    let Some(vpc) = &vpc else { return Some(found.build()) };
+    aws.cache_id(path, VPC, &vpc.id);
+    found.require(vpc.inner.state() != Some(&VpcState::Pending), "it is being created");
+    let gateway = gateway.filter(|gateway| is_attached(&gateway.inner));
+    found.require(gateway.is_some(), "its internet gateway is missing");
+    if let Some(table) = table.filter(|table| table.inner.vpc_id() == Some(&vpc.id)) {
+        aws.cache_id(path, PUBLIC, &table.id);
+        let routed = gateway.is_some_and(|gateway| default_route(&table.inner) == Some((&gateway.id, true)));
+        found.require(routed, "its route table has no route to its internet gateway");
     } else {
-        found.lacks("its route table is missing");
+        found.add_problem("its route table is missing");
     }
-    Some(found.seen())
+    Some(found.build())
 }
 
-/// The network as it is now.
-pub(crate) async fn look(place: &Place, path: &ResourcePath) -> Result<Option<ResourceSeen>, Failure> {
-    Ok(judge(place, path, &parts(place, path).await?))
+/// Reads the current state of the network.
+pub(crate) async fn observe(
+    aws: &AwsProvider,
+    path: &ResourcePath,
+) -> Result<Option<ObservedResource>, Failure> {
+    Ok(status_of(aws, path, &parts(aws, path).await?))
 }
 
-/// Makes the network, or what is missing of it.
+/// Creates the network or its missing parts.
 pub(crate) async fn ensure(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &NetworkSpec,
-) -> Result<(Change, ResourceSeen), Failure> {
-    let before = parts(place, &wanted.path).await?;
+) -> Result<(Change, ObservedResource), Failure> {
+    let before = parts(aws, &request.path).await?;
     let mut change = if before.vpcs.is_empty() { Change::Created } else { Change::Unchanged };
-    let vpc = ensure_vpc(place, wanted, spec, &before).await?;
-    let mut touched = ensure_names(place, &vpc.id).await?;
-    let gateway = ensure_gateway(place, wanted, &vpc.id, &mut touched).await?;
-    let (table, created) = own_table(place, wanted, &vpc.id, PUBLIC).await?;
-    touched |= created;
-    touched |= ensure_route(place, &table, &gateway.id).await?;
-    // The VPC comes last: by its tag the whole network counts as what it shall be, and nobody would come back for the rest.
+    let vpc = ensure_vpc(aws, request, spec, &before).await?;
+    let mut changed = ensure_dns_hostnames(aws, &vpc.id).await?;
+    let gateway = ensure_gateway(aws, request, &vpc.id, &mut changed).await?;
+    let (table, created) = ensure_route_table(aws, request, &vpc.id, PUBLIC).await?;
+    changed |= created;
+    changed |= ensure_route(aws, &table, &gateway.id).await?;
+    // Tag the VPC last: its tag marks the whole network as up to date, so an interruption after it would
+    // never be repaired.
     for (id, label, part) in [
         (&gateway.id, &gateway.label, GATEWAY),
         (&table.id, &table.label, PUBLIC),
         (&vpc.id, &vpc.label, VPC),
     ] {
-        touched |= place.retag(id, label, &place.tags(wanted, part)).await?;
+        changed |= aws.retag(id, label, &aws.tags(request, part)).await?;
     }
-    if touched && change == Change::Unchanged {
+    if changed && change == Change::Unchanged {
         change = Change::Changed;
     }
-    Ok((change, until_ready(&wanted.path, || look(place, &wanted.path)).await?))
+    Ok((change, until_ready(&request.path, || observe(aws, &request.path)).await?))
 }
 
 async fn ensure_vpc(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &NetworkSpec,
     before: &Parts,
-) -> Result<Part<Vpc>, Failure> {
-    let path = &wanted.path;
-    let cidr = spec.cidr.clone().unwrap_or_else(|| range(&place.cluster));
-    let (mut kept, mut rest) = choose(before);
-    if kept.is_none() {
-        place.not_just_made(path, VPC)?;
-        let tags = pending(ResourceType::Vpc, &place.tags(wanted, VPC));
-        let made = place.ec2.create_vpc().cidr_block(&cidr).tag_specifications(tags).send().await;
-        let made = made.map_err(fault("CreateVpc"))?;
-        place.made(path, VPC, made.vpc().and_then(Vpc::vpc_id).unwrap_or_default());
-        // Somebody else may have made one at the same time.
-        let mut pauses = Pauses::new();
+) -> Result<OwnedObject<Vpc>, Failure> {
+    let path = &request.path;
+    let cidr = spec.cidr.clone().unwrap_or_else(|| default_cidr(&aws.cluster));
+    let (mut primary, mut duplicates) = choose(before);
+    if primary.is_none() {
+        aws.require_not_recently_created(path, VPC)?;
+        let tags = pending(ResourceType::Vpc, &aws.tags(request, VPC));
+        let response = aws.ec2.create_vpc().cidr_block(&cidr).tag_specifications(tags).send().await;
+        let response = response.map_err(api_error("CreateVpc"))?;
+        aws.record_created(path, VPC, response.vpc().and_then(Vpc::vpc_id).unwrap_or_default());
+        // List again, because a concurrent call may have created one too.
+        let mut backoff = Backoff::new();
         loop {
-            (kept, rest) = choose(&parts(place, path).await?);
-            if kept.is_some() || !pauses.listing(place).await {
+            (primary, duplicates) = choose(&parts(aws, path).await?);
+            if primary.is_some() || !backoff.wait_for_listing(aws).await {
                 break;
             }
         }
     }
-    let vpc = kept.ok_or_else(|| not_ready(format!("the VPC of `{path}` is not in the listing yet")))?;
-    for other in rest {
-        let deleted = place.ec2.delete_vpc().vpc_id(&other.id).send().await.map_err(fault("DeleteVpc"));
-        gone(deleted.map(drop))?;
+    let vpc = primary.ok_or_else(|| not_ready(format!("the VPC of `{path}` is not yet listed by AWS")))?;
+    for other in duplicates {
+        let deleted = aws.ec2.delete_vpc().vpc_id(&other.id).send().await.map_err(api_error("DeleteVpc"));
+        ignore_not_found(deleted.map(drop))?;
     }
-    if vpc.it.cidr_block() != Some(&cidr) {
-        let text =
-            format!("`{path}` has the range {}, and cannot get {cidr}", vpc.it.cidr_block().unwrap_or("?"));
+    if vpc.inner.cidr_block() != Some(&cidr) {
+        let text = format!(
+            "cannot change the range of `{path}` from {} to {cidr}",
+            vpc.inner.cidr_block().unwrap_or("?")
+        );
         return Err(
-            invalid(text).with_hint("keep the `cidr` that the site had, or destroy the cluster first")
+            invalid(text).with_hint("restore the site's previous `cidr`, or destroy the cluster first")
         );
     }
     Ok(vpc)
 }
 
-/// Machines of the VPC get names.
-async fn ensure_names(place: &Place, vpc: &str) -> Result<bool, Failure> {
-    let asked =
-        place.ec2.describe_vpc_attribute().vpc_id(vpc).attribute(VpcAttributeName::EnableDnsHostnames);
-    let asked = asked.send().await.map_err(fault("DescribeVpcAttribute"))?;
-    if asked.enable_dns_hostnames().and_then(AttributeBooleanValue::value) == Some(true) {
+/// Enables DNS hostnames in the VPC.
+async fn ensure_dns_hostnames(aws: &AwsProvider, vpc: &str) -> Result<bool, Failure> {
+    let attribute =
+        aws.ec2.describe_vpc_attribute().vpc_id(vpc).attribute(VpcAttributeName::EnableDnsHostnames);
+    let attribute = attribute.send().await.map_err(api_error("DescribeVpcAttribute"))?;
+    if attribute.enable_dns_hostnames().and_then(AttributeBooleanValue::value) == Some(true) {
         return Ok(false);
     }
     let on = AttributeBooleanValue::builder().value(true).build();
-    let call = place.ec2.modify_vpc_attribute().vpc_id(vpc).enable_dns_hostnames(on);
-    call.send().await.map_err(fault("ModifyVpcAttribute"))?;
+    let call = aws.ec2.modify_vpc_attribute().vpc_id(vpc).enable_dns_hostnames(on);
+    call.send().await.map_err(api_error("ModifyVpcAttribute"))?;
     Ok(true)
 }
 
 async fn ensure_gateway(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     vpc: &str,
-    touched: &mut bool,
-) -> Result<Part<InternetGateway>, Failure> {
-    let (path, here) = (&wanted.path, |gateway: &InternetGateway| attached(gateway) == Some(vpc));
-    let (mut kept, mut rest) = settle(place.internet_gateways(Scope::One(path)).await?, here);
-    if kept.is_none() {
-        place.not_just_made(path, GATEWAY)?;
-        let tags = pending(ResourceType::InternetGateway, &place.tags(wanted, GATEWAY));
-        let made = place.ec2.create_internet_gateway().tag_specifications(tags).send().await;
-        let made = made.map_err(fault("CreateInternetGateway"))?;
-        let id = made.internet_gateway().and_then(InternetGateway::internet_gateway_id).unwrap_or_default();
-        place.made(path, GATEWAY, id);
-        *touched = true;
-        let mut pauses = Pauses::new();
+    changed: &mut bool,
+) -> Result<OwnedObject<InternetGateway>, Failure> {
+    let (path, here) = (&request.path, |gateway: &InternetGateway| attached(gateway) == Some(vpc));
+    let (mut primary, mut duplicates) =
+        split_duplicates(aws.internet_gateways(Scope::One(path)).await?, here);
+    if primary.is_none() {
+        aws.require_not_recently_created(path, GATEWAY)?;
+        let tags = pending(ResourceType::InternetGateway, &aws.tags(request, GATEWAY));
+        let response = aws.ec2.create_internet_gateway().tag_specifications(tags).send().await;
+        let response = response.map_err(api_error("CreateInternetGateway"))?;
+        let id =
+            response.internet_gateway().and_then(InternetGateway::internet_gateway_id).unwrap_or_default();
+        aws.record_created(path, GATEWAY, id);
+        *changed = true;
+        let mut backoff = Backoff::new();
         loop {
-            (kept, rest) = settle(place.internet_gateways(Scope::One(path)).await?, here);
-            if kept.is_some() || !pauses.listing(place).await {
+            (primary, duplicates) = split_duplicates(aws.internet_gateways(Scope::One(path)).await?, here);
+            if primary.is_some() || !backoff.wait_for_listing(aws).await {
                 break;
             }
         }
     }
-    let gateway =
-        kept.ok_or_else(|| not_ready(format!("the internet gateway of `{path}` is not in the listing yet")))?;
-    for other in rest {
-        remove_gateway(place, &other).await?;
+    let gateway = primary
+        .ok_or_else(|| not_ready(format!("the internet gateway of `{path}` is not yet listed by AWS")))?;
+    for other in duplicates {
+        remove_gateway(aws, &other).await?;
     }
-    if attached(&gateway.it) != Some(vpc) {
-        if let Some(elsewhere) = attached(&gateway.it) {
-            detach(place, &gateway.id, elsewhere).await?;
+    if attached(&gateway.inner) != Some(vpc) {
+        if let Some(elsewhere) = attached(&gateway.inner) {
+            detach(aws, &gateway.id, elsewhere).await?;
         }
-        let call = place.ec2.attach_internet_gateway().internet_gateway_id(&gateway.id).vpc_id(vpc);
-        match call.send().await.map_err(fault("AttachInternetGateway")) {
-            Err(fault) if fault.is(&["Resource.AlreadyAssociated"]) => {}
+        let call = aws.ec2.attach_internet_gateway().internet_gateway_id(&gateway.id).vpc_id(vpc);
+        match call.send().await.map_err(api_error("AttachInternetGateway")) {
+            Err(fault) if fault.has_code(&["Resource.AlreadyAssociated"]) => {}
             attached => drop(attached?),
         }
-        *touched = true;
+        *changed = true;
     }
     Ok(gateway)
 }
 
-async fn detach(place: &Place, gateway: &str, vpc: &str) -> Result<(), Failure> {
-    let call = place.ec2.detach_internet_gateway().internet_gateway_id(gateway).vpc_id(vpc);
-    match call.send().await.map_err(fault("DetachInternetGateway")) {
-        Err(fault) if fault.is(&["Gateway.NotAttached"]) => Ok(()),
-        detached => gone(detached.map(drop)),
+async fn detach(aws: &AwsProvider, gateway: &str, vpc: &str) -> Result<(), Failure> {
+    let call = aws.ec2.detach_internet_gateway().internet_gateway_id(gateway).vpc_id(vpc);
+    match call.send().await.map_err(api_error("DetachInternetGateway")) {
+        Err(fault) if fault.has_code(&["Gateway.NotAttached"]) => Ok(()),
+        detached => ignore_not_found(detached.map(drop)),
     }
 }
 
-async fn remove_gateway(place: &Place, gateway: &Part<InternetGateway>) -> Result<(), Failure> {
-    if let Some(vpc) = attached(&gateway.it) {
-        detach(place, &gateway.id, vpc).await?;
+async fn remove_gateway(aws: &AwsProvider, gateway: &OwnedObject<InternetGateway>) -> Result<(), Failure> {
+    if let Some(vpc) = attached(&gateway.inner) {
+        detach(aws, &gateway.id, vpc).await?;
     }
-    let call = place.ec2.delete_internet_gateway().internet_gateway_id(&gateway.id);
-    gone(call.send().await.map_err(fault("DeleteInternetGateway")).map(drop))?;
-    place.bury(&gateway.id);
+    let call = aws.ec2.delete_internet_gateway().internet_gateway_id(&gateway.id);
+    ignore_not_found(call.send().await.map_err(api_error("DeleteInternetGateway")).map(drop))?;
+    aws.mark_deleted(&gateway.id);
     Ok(())
 }
 
-/// The route table of a resource; whether it was made just now.
-pub(crate) async fn own_table(
-    place: &Place,
-    wanted: &Wanted,
+/// Finds or creates a resource's route table. Also returns whether the table was created.
+pub(crate) async fn ensure_route_table(
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     vpc: &str,
     part: &'static str,
-) -> Result<(Part<RouteTable>, bool), Failure> {
-    let path = &wanted.path;
-    let (mut kept, mut rest) = choose_table(place.route_tables(Scope::One(path)).await?);
-    let made = kept.is_none();
-    for life in 0..LIVES {
-        if kept.is_some() {
+) -> Result<(OwnedObject<RouteTable>, bool), Failure> {
+    let path = &request.path;
+    let (mut primary, mut duplicates) = choose_table(aws.route_tables(Scope::One(path)).await?);
+    let created = primary.is_none();
+    for attempt in 0..MAX_TOKEN_ATTEMPTS {
+        if primary.is_some() {
             break;
         }
-        let tags = pending(ResourceType::RouteTable, &place.tags(wanted, part));
-        let call = place.ec2.create_route_table().vpc_id(vpc).tag_specifications(tags);
+        let tags = pending(ResourceType::RouteTable, &aws.tags(request, part));
+        let call = aws.ec2.create_route_table().vpc_id(vpc).tag_specifications(tags);
         match call
-            .client_token(place.token(wanted, part, life))
+            .client_token(aws.token(request, part, attempt))
             .send()
             .await
-            .map_err(fault("CreateRouteTable"))
+            .map_err(api_error("CreateRouteTable"))
         {
-            // An earlier one of this name was in another VPC.
-            Err(fault) if fault.is(&["IdempotentParameterMismatch"]) => continue,
-            made => drop(made?),
+            // The token was used for an earlier table in another VPC.
+            Err(fault) if fault.has_code(&["IdempotentParameterMismatch"]) => continue,
+            created => drop(created?),
         }
-        // What is never listed is an earlier one that was removed, which the same token names.
-        let mut pauses = Pauses::new();
+        // If no table appears, the token belongs to a deleted table, so try the next token.
+        let mut backoff = Backoff::new();
         loop {
-            (kept, rest) = choose_table(place.route_tables(Scope::One(path)).await?);
-            if kept.is_some() || !pauses.listing(place).await {
+            (primary, duplicates) = choose_table(aws.route_tables(Scope::One(path)).await?);
+            if primary.is_some() || !backoff.wait_for_listing(aws).await {
                 break;
             }
         }
     }
     let table =
-        kept.ok_or_else(|| not_ready(format!("the route table of `{path}` is not in the listing yet")))?;
-    place.learn(path, part, &table.id);
-    for other in rest {
-        remove_table(place, &other).await?;
+        primary.ok_or_else(|| not_ready(format!("the route table of `{path}` is not yet listed by AWS")))?;
+    aws.cache_id(path, part, &table.id);
+    for other in duplicates {
+        remove_table(aws, &other).await?;
     }
-    Ok((table, made))
+    Ok((table, created))
 }
 
-/// Removes a route table, from its subnets first.
-pub(crate) async fn remove_table(place: &Place, table: &Part<RouteTable>) -> Result<(), Failure> {
-    for association in table.it.associations().iter().filter(|association| association.main() != Some(true)) {
+/// Disassociates a route table from its subnets and deletes it.
+pub(crate) async fn remove_table(aws: &AwsProvider, table: &OwnedObject<RouteTable>) -> Result<(), Failure> {
+    for association in
+        table.inner.associations().iter().filter(|association| association.main() != Some(true))
+    {
         let Some(id) = association.route_table_association_id() else { continue };
-        let call = place.ec2.disassociate_route_table().association_id(id);
-        gone(call.send().await.map_err(fault("DisassociateRouteTable")).map(drop))?;
+        let call = aws.ec2.disassociate_route_table().association_id(id);
+        ignore_not_found(call.send().await.map_err(api_error("DisassociateRouteTable")).map(drop))?;
     }
-    let call = place.ec2.delete_route_table().route_table_id(&table.id);
-    gone(call.send().await.map_err(fault("DeleteRouteTable")).map(drop))?;
-    place.bury(&table.id);
+    let call = aws.ec2.delete_route_table().route_table_id(&table.id);
+    ignore_not_found(call.send().await.map_err(api_error("DeleteRouteTable")).map(drop))?;
+    aws.mark_deleted(&table.id);
     Ok(())
 }
 
-/// Leads what is for the world to a gateway, an internet gateway or another one. Whether it was led elsewhere.
-pub(crate) async fn ensure_route(place: &Place, table: &Part<RouteTable>, to: &str) -> Result<bool, Failure> {
+/// Points the default route at an internet or NAT gateway. Returns whether the route changed.
+pub(crate) async fn ensure_route(
+    aws: &AwsProvider,
+    table: &OwnedObject<RouteTable>,
+    to: &str,
+) -> Result<bool, Failure> {
     let nat = to.starts_with("nat-").then(|| to.to_owned());
     let internet = nat.is_none().then(|| to.to_owned());
-    match way_out(&table.it) {
+    match default_route(&table.inner) {
         Some((now, true)) if now == to => return Ok(false),
         Some(_) => {
-            let call = place.ec2.replace_route().route_table_id(&table.id).destination_cidr_block(WORLD);
+            let call = aws.ec2.replace_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
             let call = call.set_gateway_id(internet).set_nat_gateway_id(nat);
-            call.send().await.map_err(fault("ReplaceRoute"))?;
+            call.send().await.map_err(api_error("ReplaceRoute"))?;
         }
         None => {
-            let call = place.ec2.create_route().route_table_id(&table.id).destination_cidr_block(WORLD);
+            let call = aws.ec2.create_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
             let call = call.set_gateway_id(internet).set_nat_gateway_id(nat);
-            match call.send().await.map_err(fault("CreateRoute")) {
-                Err(fault) if fault.is(&["RouteAlreadyExists"]) => {}
-                made => drop(made?),
+            match call.send().await.map_err(api_error("CreateRoute")) {
+                Err(fault) if fault.has_code(&["RouteAlreadyExists"]) => {}
+                response => drop(response?),
             }
         }
     }
     Ok(true)
 }
 
-/// Removes the network once nothing is in it.
-pub(crate) async fn remove(place: &Place, path: &ResourcePath) -> Result<Removed, Failure> {
-    let parts = parts(place, path).await?;
+/// Deletes the network. Fails with `NotReady` while it has instances or subnets.
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+    let parts = parts(aws, path).await?;
     if parts.vpcs.is_empty() && parts.gateways.is_empty() && parts.tables.is_empty() {
-        place.removed(path);
-        return Ok(Removed::Absent);
+        aws.record_removed(path);
+        return Ok(RemoveOutcome::Absent);
     }
     for vpc in &parts.vpcs {
-        if let Some(instance) = place.inhabitant(filter("vpc-id", &vpc.id)).await? {
-            return Err(not_ready(format!("`{path}` is in use: the instance {instance} is in it")));
+        if let Some(instance) = aws.find_any_instance(filter("vpc-id", &vpc.id)).await? {
+            return Err(not_ready(format!("`{path}` is in use by instance {instance}")));
         }
-        let call = place.ec2.describe_subnets().filters(filter("vpc-id", &vpc.id));
-        let subnets = call.send().await.map_err(fault("DescribeSubnets"))?;
+        let call = aws.ec2.describe_subnets().filters(filter("vpc-id", &vpc.id));
+        let subnets = call.send().await.map_err(api_error("DescribeSubnets"))?;
         if let Some(subnet) = subnets.subnets().first().and_then(|subnet| subnet.subnet_id()) {
-            return Err(not_ready(format!("`{path}` is in use: the subnet {subnet} is in it")));
+            return Err(not_ready(format!("`{path}` is in use by subnet {subnet}")));
         }
     }
     for table in &parts.tables {
-        remove_table(place, table).await?;
+        remove_table(aws, table).await?;
     }
     for gateway in &parts.gateways {
-        remove_gateway(place, gateway).await?;
+        remove_gateway(aws, gateway).await?;
     }
     for vpc in &parts.vpcs {
-        gone(place.ec2.delete_vpc().vpc_id(&vpc.id).send().await.map_err(fault("DeleteVpc")).map(drop))?;
-        place.bury(&vpc.id);
+        ignore_not_found(
+            aws.ec2.delete_vpc().vpc_id(&vpc.id).send().await.map_err(api_error("DeleteVpc")).map(drop),
+        )?;
+        aws.mark_deleted(&vpc.id);
     }
-    place.removed(path);
-    Ok(Removed::Removed)
+    aws.record_removed(path);
+    Ok(RemoveOutcome::Removed)
 }
 
 #[cfg(test)]
@@ -359,8 +375,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_range_comes_from_the_id() {
-        assert_eq!(range(&ClusterId::from_bytes([7; 6])), "10.7.0.0/16");
-        assert_eq!(range(&ClusterId::from_bytes([255, 0, 0, 0, 0, 0])), "10.255.0.0/16");
+    fn default_cidr_is_derived_from_the_cluster_id() {
+        assert_eq!(default_cidr(&ClusterId::from_bytes([7; 6])), "10.7.0.0/16");
+        assert_eq!(default_cidr(&ClusterId::from_bytes([255, 0, 0, 0, 0, 0])), "10.255.0.0/16");
     }
 }

@@ -7,238 +7,251 @@ mod cidr;
 use aws_sdk_ec2::types::{AttributeBooleanValue, ResourceType, RouteTable, Subnet, SubnetState};
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::network::parse_cidr;
-use castrum_provider::{Change, Exit, Failure, Removed, ResourceSeen, SubnetSpec, Wanted};
+use castrum_provider::{Change, Egress, EnsureRequest, Failure, ObservedResource, RemoveOutcome, SubnetSpec};
 
-use crate::failure::{fault, gone, invalid, not_ready};
+use crate::failure::{api_error, ignore_not_found, invalid, not_ready};
 use crate::labels::{Tags, pending, with_state};
-use crate::list::{Part, Scope, filter};
-use crate::resources::network::{PUBLIC, VPC, choose_table, ensure_route, own_table, remove_table, way_out};
+use crate::list::{OwnedObject, Scope, filter};
+use crate::resources::network::{
+    PUBLIC, VPC, choose_table, default_route, ensure_route, ensure_route_table, remove_table,
+};
 use crate::resources::subnet::nat::Gateways;
-use crate::site::Place;
-use crate::status::{Found, change_of, settle};
-use crate::wait::{Pauses, until_ready};
+use crate::site::AwsProvider;
+use crate::status::{StatusBuilder, change_of, split_duplicates};
+use crate::wait::{Backoff, until_ready};
 
 pub(crate) const SUBNET: &str = "subnet";
 const TABLE: &str = "route-table";
 const DIRECT: &str = "direct";
 const THROUGH: &str = "through";
-/// What the state of a subnet with a gateway of its own ends with.
+/// The state tag suffix of a subnet that hosts a NAT gateway.
 const GATEWAY: &str = "+gateway";
 
-/// What a subnet consists of.
+/// The AWS objects that make up a subnet.
 #[derive(Debug, Default)]
 pub(crate) struct Parts {
-    pub(crate) subnets: Vec<Part<Subnet>>,
-    pub(crate) tables: Vec<Part<RouteTable>>,
+    pub(crate) subnets: Vec<OwnedObject<Subnet>>,
+    pub(crate) tables: Vec<OwnedObject<RouteTable>>,
     pub(crate) gateways: Gateways,
 }
 
-async fn parts(place: &Place, path: &ResourcePath) -> Result<Parts, Failure> {
+async fn parts(aws: &AwsProvider, path: &ResourcePath) -> Result<Parts, Failure> {
     let scope = Scope::One(path);
     let (subnets, tables, gateways) =
-        tokio::try_join!(place.subnets(scope), place.route_tables(scope), place.nat_gateways(scope))?;
-    Ok(Parts { subnets, tables, gateways: nat::living(gateways) })
+        tokio::try_join!(aws.subnets(scope), aws.route_tables(scope), aws.nat_gateways(scope))?;
+    Ok(Parts { subnets, tables, gateways: nat::live(gateways) })
 }
 
 fn state(spec: &SubnetSpec) -> String {
-    let way = if spec.exit == Exit::Direct { DIRECT } else { THROUGH };
+    let way = if spec.egress == Egress::Direct { DIRECT } else { THROUGH };
     format!("{way}{}", if spec.gateway.is_some() { GATEWAY } else { "" })
 }
 
 fn used(subnet: &Subnet) -> bool {
-    // Some addresses of each subnet are the service's own; one of several that has fewer left has machines.
+    // AWS reserves five addresses per subnet. If more are taken, the subnet has instances.
     subnet.available_ip_address_count().is_some_and(|left| {
         let size = subnet.cidr_block().and_then(parse_cidr).map(|range| 1_i64 << (32 - range.prefix_len()));
         size.is_some_and(|size| i64::from(left) + 5 < size)
     })
 }
 
-/// The table that a subnet goes by, of those that are listed.
-fn table_of<'a>(subnet: &str, tables: &'a [Part<RouteTable>]) -> Option<&'a Part<RouteTable>> {
-    let of =
-        |table: &&Part<RouteTable>| table.it.associations().iter().any(|it| it.subnet_id() == Some(subnet));
-    tables.iter().find(of)
+/// The route table in `tables` that is associated with the subnet.
+fn table_of<'a>(subnet: &str, tables: &'a [OwnedObject<RouteTable>]) -> Option<&'a OwnedObject<RouteTable>> {
+    let is_associated = |table: &&OwnedObject<RouteTable>| {
+        table.inner.associations().iter().any(|it| it.subnet_id() == Some(subnet))
+    };
+    tables.iter().find(is_associated)
 }
 
 /// The status of a subnet. It names every part that [`ensure`] will delete. `tables` are all route tables of the site.
-pub(crate) fn judge(
-    place: &Place,
+pub(crate) fn status_of(
+    aws: &AwsProvider,
     path: &ResourcePath,
     parts: &Parts,
-    tables: &[Part<RouteTable>],
-) -> Option<ResourceSeen> {
+    tables: &[OwnedObject<RouteTable>],
+) -> Option<ObservedResource> {
     let (table, other_tables) = choose_table(parts.tables.clone());
-    let (Some(subnet), others) = settle(parts.subnets.clone(), used) else {
+    let (Some(subnet), others) = split_duplicates(parts.subnets.clone(), used) else {
         let left = parts.gateways.first().map(|gateway| (&gateway.id, "gateway"));
         let (id, what) = left.or(table.as_ref().map(|table| (&table.id, "route table")))?;
-        let mut found = Found::remnant(path, id, what);
+        let mut found = StatusBuilder::remnant(path, id, what);
         found.duplicates(&other_tables);
         nat::note_surplus(&parts.gateways, &mut found);
-        return Some(found.seen());
+        return Some(found.build());
     };
-    place.learn(path, SUBNET, &subnet.id);
-    let mut found = Found::new(place, &subnet);
+    aws.cache_id(path, SUBNET, &subnet.id);
+    let mut found = StatusBuilder::new(aws, &subnet);
     found.duplicates(&others);
     found.duplicates(&other_tables);
-    found.must(subnet.it.state() != Some(&SubnetState::Pending), "it is being made");
+    found.require(subnet.inner.state() != Some(&SubnetState::Pending), "it is being created");
     let state = subnet.label.state.as_deref().unwrap_or_default();
     let direct = state.starts_with(DIRECT);
-    let public = subnet.it.map_public_ip_on_launch() == Some(true);
+    let public = subnet.inner.map_public_ip_on_launch() == Some(true);
     match (direct, public) {
-        (true, false) => found.lacks("its machines get no public addresses any more"),
-        (false, true) => found.lacks("its machines get public addresses, which is not declared"),
+        (true, false) => found.add_problem("it no longer assigns public addresses"),
+        (false, true) => found.add_problem("it assigns public addresses, although it is declared private"),
         _ => {}
     }
     match table_of(&subnet.id, tables) {
-        None => found.lacks("it has no way out: no route table of this cluster is its own"),
+        None => found.add_problem("it is not associated with any route table of this cluster"),
         Some(table) if (table.label.path.kind == ResourceKind::Network) != direct => {
-            found.lacks("it goes out another way than declared");
+            found.add_problem("its outbound route differs from the declared one");
         }
         Some(table) => {
-            found.must(way_out(&table.it).is_some_and(|(_, there)| there), "its way out is gone");
+            found.require(
+                default_route(&table.inner).is_some_and(|(_, active)| active),
+                "its default route is missing or inactive",
+            );
         }
     }
     if direct && let Some(table) = table {
         found.surplus("route table", &table.id);
     }
     if state.ends_with(GATEWAY) {
-        nat::judge(place, path, &subnet.id, &parts.gateways, &mut found);
+        nat::status_of(aws, path, &subnet.id, &parts.gateways, &mut found);
     } else {
         nat::note_surplus(&parts.gateways, &mut found);
     }
-    Some(found.seen())
+    Some(found.build())
 }
 
-/// The subnet as it is now.
-pub(crate) async fn look(place: &Place, path: &ResourcePath) -> Result<Option<ResourceSeen>, Failure> {
-    let (parts, tables) = tokio::try_join!(parts(place, path), place.route_tables(Scope::All))?;
-    Ok(judge(place, path, &parts, &tables))
+/// Reads the current state of the subnet.
+pub(crate) async fn observe(
+    aws: &AwsProvider,
+    path: &ResourcePath,
+) -> Result<Option<ObservedResource>, Failure> {
+    let (parts, tables) = tokio::try_join!(parts(aws, path), aws.route_tables(Scope::All))?;
+    Ok(status_of(aws, path, &parts, &tables))
 }
 
-/// Makes the subnet, or what is missing of it.
+/// Creates the subnet or its missing parts.
 pub(crate) async fn ensure(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &SubnetSpec,
-) -> Result<(Change, ResourceSeen), Failure> {
-    let network = place.path(ResourceKind::Network, &spec.network);
-    let vpc = place.resolve(&network, VPC).await?;
-    let before = parts(place, &wanted.path).await?;
+) -> Result<(Change, ObservedResource), Failure> {
+    let network = aws.path(ResourceKind::Network, &spec.network);
+    let vpc = aws.resolve(&network, VPC).await?;
+    let before = parts(aws, &request.path).await?;
     let created = before.subnets.is_empty();
-    let tags = with_state(place.tags(wanted, SUBNET), &state(spec));
-    let subnet = ensure_subnet(place, wanted, spec, before, &vpc, &tags).await?;
-    let mut touched = ensure_addresses(place, &subnet, spec.exit == Exit::Direct).await?;
-    touched |= nat::ensure(place, wanted, &subnet.id, spec.gateway.as_deref()).await?;
-    touched |= ensure_exit(place, wanted, spec, &vpc, &subnet.id).await?;
-    touched |= place.retag(&subnet.id, &subnet.label, &tags).await?;
-    let change = change_of(created, touched);
-    Ok((change, until_ready(&wanted.path, || look(place, &wanted.path)).await?))
+    let tags = with_state(aws.tags(request, SUBNET), &state(spec));
+    let subnet = ensure_subnet(aws, request, spec, before, &vpc, &tags).await?;
+    let mut changed = ensure_addresses(aws, &subnet, spec.egress == Egress::Direct).await?;
+    changed |= nat::ensure(aws, request, &subnet.id, spec.gateway.as_deref()).await?;
+    changed |= ensure_exit(aws, request, spec, &vpc, &subnet.id).await?;
+    changed |= aws.retag(&subnet.id, &subnet.label, &tags).await?;
+    let change = change_of(created, changed);
+    Ok((change, until_ready(&request.path, || observe(aws, &request.path)).await?))
 }
 
 async fn ensure_subnet(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &SubnetSpec,
     before: Parts,
     vpc: &str,
     tags: &Tags,
-) -> Result<Part<Subnet>, Failure> {
-    let path = &wanted.path;
-    let (mut kept, mut rest) = settle(before.subnets, used);
-    if kept.is_none() {
-        place.not_just_made(path, SUBNET)?;
-        let cidr = free_block(place, path, vpc).await?;
-        let call = place.ec2.create_subnet().vpc_id(vpc).availability_zone(&spec.zone).cidr_block(cidr);
-        let made = call.tag_specifications(pending(ResourceType::Subnet, tags)).send().await;
-        let made = made.map_err(fault("CreateSubnet"))?;
-        place.made(path, SUBNET, made.subnet().and_then(Subnet::subnet_id).unwrap_or_default());
-        let mut pauses = Pauses::new();
+) -> Result<OwnedObject<Subnet>, Failure> {
+    let path = &request.path;
+    let (mut primary, mut duplicates) = split_duplicates(before.subnets, used);
+    if primary.is_none() {
+        aws.require_not_recently_created(path, SUBNET)?;
+        let cidr = free_block(aws, path, vpc).await?;
+        let call = aws.ec2.create_subnet().vpc_id(vpc).availability_zone(&spec.zone).cidr_block(cidr);
+        let response = call.tag_specifications(pending(ResourceType::Subnet, tags)).send().await;
+        let response = response.map_err(api_error("CreateSubnet"))?;
+        aws.record_created(path, SUBNET, response.subnet().and_then(Subnet::subnet_id).unwrap_or_default());
+        let mut backoff = Backoff::new();
         loop {
-            (kept, rest) = settle(place.subnets(Scope::One(path)).await?, used);
-            if kept.is_some() || !pauses.listing(place).await {
+            (primary, duplicates) = split_duplicates(aws.subnets(Scope::One(path)).await?, used);
+            if primary.is_some() || !backoff.wait_for_listing(aws).await {
                 break;
             }
         }
     }
     let subnet =
-        kept.ok_or_else(|| not_ready(format!("the subnet of `{path}` is not in the listing yet")))?;
-    for other in rest {
-        let call = place.ec2.delete_subnet().subnet_id(&other.id);
-        gone(call.send().await.map_err(fault("DeleteSubnet")).map(drop))?;
+        primary.ok_or_else(|| not_ready(format!("the subnet of `{path}` is not yet listed by AWS")))?;
+    for other in duplicates {
+        let call = aws.ec2.delete_subnet().subnet_id(&other.id);
+        ignore_not_found(call.send().await.map_err(api_error("DeleteSubnet")).map(drop))?;
     }
-    if subnet.it.vpc_id() != Some(vpc) {
-        return Err(not_ready(format!("`{path}` is in another VPC than its network, {}", subnet.id)));
+    if subnet.inner.vpc_id() != Some(vpc) {
+        return Err(not_ready(format!("`{path}` ({}) is not in the VPC of its network", subnet.id)));
     }
-    match subnet.it.availability_zone() {
+    match subnet.inner.availability_zone() {
         Some(zone) if zone != spec.zone => {
             let text = format!("`{path}` is in the zone {zone}, and cannot move to {}", spec.zone);
-            Err(invalid(text).with_hint("keep the `zones` that the site had, and add new ones at the end"))
+            Err(invalid(text).with_hint("restore the site's previous `zones`, and add new zones at the end"))
         }
         _ => Ok(subnet),
     }
 }
 
-/// The first free part of the VPC.
-async fn free_block(place: &Place, path: &ResourcePath, vpc: &str) -> Result<String, Failure> {
-    let (vpcs, subnets) = (place.ec2.describe_vpcs().vpc_ids(vpc), place.ec2.describe_subnets());
-    let vpcs = vpcs.send().await.map_err(fault("DescribeVpcs"))?;
+/// The first free address range in the VPC.
+async fn free_block(aws: &AwsProvider, path: &ResourcePath, vpc: &str) -> Result<String, Failure> {
+    let (vpcs, subnets) = (aws.ec2.describe_vpcs().vpc_ids(vpc), aws.ec2.describe_subnets());
+    let vpcs = vpcs.send().await.map_err(api_error("DescribeVpcs"))?;
     let range = vpcs.vpcs().first().and_then(|vpc| parse_cidr(vpc.cidr_block()?));
     let subnets: Result<Vec<Subnet>, _> =
         subnets.filters(filter("vpc-id", vpc)).into_paginator().items().send().collect().await;
-    let subnets = subnets.map_err(fault("DescribeSubnets"))?;
+    let subnets = subnets.map_err(api_error("DescribeSubnets"))?;
     let taken: Vec<_> = subnets.iter().filter_map(|subnet| parse_cidr(subnet.cidr_block()?)).collect();
-    let range = range.ok_or_else(|| not_ready(format!("the VPC of `{path}` is not in the listing yet")))?;
+    let range = range.ok_or_else(|| not_ready(format!("the VPC of `{path}` is not yet listed by AWS")))?;
     cidr::first_free(range, &taken).map(|range| range.to_string()).ok_or_else(|| {
-        let text = format!("there is no room for `{path}` in its network");
+        let text = format!("the network has no free address range for `{path}`");
         invalid(text).with_hint("set a larger `cidr` for the site, or fewer `zones`")
     })
 }
 
-async fn ensure_addresses(place: &Place, subnet: &Part<Subnet>, public: bool) -> Result<bool, Failure> {
-    if subnet.it.map_public_ip_on_launch() == Some(public) {
+async fn ensure_addresses(
+    aws: &AwsProvider,
+    subnet: &OwnedObject<Subnet>,
+    public: bool,
+) -> Result<bool, Failure> {
+    if subnet.inner.map_public_ip_on_launch() == Some(public) {
         return Ok(false);
     }
     let value = AttributeBooleanValue::builder().value(public).build();
-    let call = place.ec2.modify_subnet_attribute().subnet_id(&subnet.id).map_public_ip_on_launch(value);
-    call.send().await.map_err(fault("ModifySubnetAttribute"))?;
+    let call = aws.ec2.modify_subnet_attribute().subnet_id(&subnet.id).map_public_ip_on_launch(value);
+    call.send().await.map_err(api_error("ModifySubnetAttribute"))?;
     Ok(true)
 }
 
-/// Lets the subnet go out as declared. Whether it went out otherwise.
+/// Reconciles the subnet's outbound route. Returns whether anything changed.
 async fn ensure_exit(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &SubnetSpec,
     vpc: &str,
     subnet: &str,
 ) -> Result<bool, Failure> {
-    let (table, mut touched) = match &spec.exit {
-        Exit::Direct => {
-            let network = place.path(ResourceKind::Network, &spec.network);
-            (place.resolve(&network, PUBLIC).await?, false)
+    let (table, mut changed) = match &spec.egress {
+        Egress::Direct => {
+            let network = aws.path(ResourceKind::Network, &spec.network);
+            (aws.resolve(&network, PUBLIC).await?, false)
         }
-        Exit::Through(name) => {
-            let gateway = place.path(ResourceKind::Subnet, name);
-            let gateway = place.resolve(&gateway, nat::GATEWAY).await?;
-            let (table, made) = own_table(place, wanted, vpc, TABLE).await?;
-            let routed = ensure_route(place, &table, &gateway).await?;
-            let tagged = place.retag(&table.id, &table.label, &place.tags(wanted, TABLE)).await?;
-            (table.id, made || routed || tagged)
+        Egress::Nat(name) => {
+            let gateway = aws.path(ResourceKind::Subnet, name);
+            let gateway = aws.resolve(&gateway, nat::GATEWAY).await?;
+            let (table, created) = ensure_route_table(aws, request, vpc, TABLE).await?;
+            let routed = ensure_route(aws, &table, &gateway).await?;
+            let tagged = aws.retag(&table.id, &table.label, &aws.tags(request, TABLE)).await?;
+            (table.id, created || routed || tagged)
         }
     };
-    touched |= associate(place, subnet, &table).await?;
-    if spec.exit == Exit::Direct {
-        for left in place.route_tables(Scope::One(&wanted.path)).await? {
-            remove_table(place, &left).await?;
-            touched = true;
+    changed |= associate(aws, subnet, &table).await?;
+    if spec.egress == Egress::Direct {
+        for left in aws.route_tables(Scope::One(&request.path)).await? {
+            remove_table(aws, &left).await?;
+            changed = true;
         }
     }
-    Ok(touched)
+    Ok(changed)
 }
 
-async fn associate(place: &Place, subnet: &str, table: &str) -> Result<bool, Failure> {
-    let call = place.ec2.describe_route_tables().filters(filter("association.subnet-id", subnet));
-    let found = call.send().await.map_err(fault("DescribeRouteTables"))?;
+async fn associate(aws: &AwsProvider, subnet: &str, table: &str) -> Result<bool, Failure> {
+    let call = aws.ec2.describe_route_tables().filters(filter("association.subnet-id", subnet));
+    let found = call.send().await.map_err(api_error("DescribeRouteTables"))?;
     let associations = found.route_tables().iter().flat_map(RouteTable::associations);
     let now = associations
         .filter(|it| it.subnet_id() == Some(subnet))
@@ -246,40 +259,40 @@ async fn associate(place: &Place, subnet: &str, table: &str) -> Result<bool, Fai
     match now {
         Some((_, now)) if now == table => Ok(false),
         Some((id, _)) => {
-            let call = place.ec2.replace_route_table_association().association_id(id).route_table_id(table);
-            call.send().await.map_err(fault("ReplaceRouteTableAssociation"))?;
+            let call = aws.ec2.replace_route_table_association().association_id(id).route_table_id(table);
+            call.send().await.map_err(api_error("ReplaceRouteTableAssociation"))?;
             Ok(true)
         }
         None => {
-            let call = place.ec2.associate_route_table().subnet_id(subnet).route_table_id(table);
-            call.send().await.map_err(fault("AssociateRouteTable"))?;
+            let call = aws.ec2.associate_route_table().subnet_id(subnet).route_table_id(table);
+            call.send().await.map_err(api_error("AssociateRouteTable"))?;
             Ok(true)
         }
     }
 }
 
-/// Removes the subnet once nothing is in it.
-pub(crate) async fn remove(place: &Place, path: &ResourcePath) -> Result<Removed, Failure> {
-    let parts = parts(place, path).await?;
+/// Deletes the subnet. Fails with `NotReady` while it has instances.
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+    let parts = parts(aws, path).await?;
     if parts.subnets.is_empty() && parts.tables.is_empty() && parts.gateways.is_empty() {
-        place.removed(path);
-        return Ok(Removed::Absent);
+        aws.record_removed(path);
+        return Ok(RemoveOutcome::Absent);
     }
     for subnet in &parts.subnets {
-        if let Some(instance) = place.inhabitant(filter("subnet-id", &subnet.id)).await? {
-            return Err(not_ready(format!("`{path}` is in use: the instance {instance} is in it")));
+        if let Some(instance) = aws.find_any_instance(filter("subnet-id", &subnet.id)).await? {
+            return Err(not_ready(format!("`{path}` is in use by instance {instance}")));
         }
     }
-    nat::remove(place, &parts.gateways).await?;
+    nat::remove(aws, &parts.gateways).await?;
     for table in &parts.tables {
-        remove_table(place, table).await?;
+        remove_table(aws, table).await?;
     }
     for subnet in &parts.subnets {
-        // Its tie to the table of its network goes with it.
-        let call = place.ec2.delete_subnet().subnet_id(&subnet.id);
-        gone(call.send().await.map_err(fault("DeleteSubnet")).map(drop))?;
-        place.bury(&subnet.id);
+        // Deleting the subnet also removes its association with the network's route table.
+        let call = aws.ec2.delete_subnet().subnet_id(&subnet.id);
+        ignore_not_found(call.send().await.map_err(api_error("DeleteSubnet")).map(drop))?;
+        aws.mark_deleted(&subnet.id);
     }
-    place.removed(path);
-    Ok(Removed::Removed)
+    aws.record_removed(path);
+    Ok(RemoveOutcome::Removed)
 }

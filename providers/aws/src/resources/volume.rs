@@ -2,14 +2,14 @@
 
 use aws_sdk_ec2::types::{ResourceType, Volume, VolumeAttachment, VolumeState, VolumeType};
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Change, Failure, Removed, ResourceSeen, VolumeSpec, Wanted};
+use castrum_provider::{Change, EnsureRequest, Failure, ObservedResource, RemoveOutcome, VolumeSpec};
 
-use crate::failure::{NOT_FOUND, fault, gone, invalid, not_ours, not_ready};
+use crate::failure::{NOT_FOUND, api_error, ignore_not_found, invalid, not_owned, not_ready};
 use crate::labels::pending;
-use crate::list::{Part, Scope};
-use crate::site::{LIVES, Place};
-use crate::status::{Found, change_of, require_disposable, settle};
-use crate::wait::{Pauses, until_ready};
+use crate::list::{OwnedObject, Scope};
+use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
+use crate::status::{StatusBuilder, change_of, require_disposable, split_duplicates};
+use crate::wait::{Backoff, until_ready};
 
 pub(crate) const VOLUME: &str = "volume";
 
@@ -21,176 +21,194 @@ fn is_gone(volume: &Volume) -> bool {
     matches!(volume.state(), Some(VolumeState::Deleting | VolumeState::Deleted))
 }
 
-async fn living(place: &Place, path: &ResourcePath) -> Result<Vec<Part<Volume>>, Failure> {
-    let mut all = place.volumes(Scope::One(path)).await?;
-    all.retain(|volume| !is_gone(&volume.it));
+async fn list_live(aws: &AwsProvider, path: &ResourcePath) -> Result<Vec<OwnedObject<Volume>>, Failure> {
+    let mut all = aws.volumes(Scope::One(path)).await?;
+    all.retain(|volume| !is_gone(&volume.inner));
     Ok(all)
 }
 
-/// What the parts are as one resource.
-pub(crate) fn judge(place: &Place, path: &ResourcePath, parts: &[Part<Volume>]) -> Option<ResourceSeen> {
-    let parts = parts.iter().filter(|volume| !is_gone(&volume.it)).cloned().collect();
-    let (volume, others) = settle(parts, used);
+/// Derives the volume's status from the listed objects.
+pub(crate) fn status_of(
+    aws: &AwsProvider,
+    path: &ResourcePath,
+    parts: &[OwnedObject<Volume>],
+) -> Option<ObservedResource> {
+    let parts = parts.iter().filter(|volume| !is_gone(&volume.inner)).cloned().collect();
+    let (volume, others) = split_duplicates(parts, used);
     let volume = volume?;
-    place.learn(path, VOLUME, &volume.id);
-    let mut found = Found::new(place, &volume);
+    aws.cache_id(path, VOLUME, &volume.id);
+    let mut found = StatusBuilder::new(aws, &volume);
     for other in others {
         found.stateful_duplicate(&other);
     }
-    match volume.it.state() {
+    match volume.inner.state() {
         Some(VolumeState::Available | VolumeState::InUse) => {}
-        Some(VolumeState::Creating) => found.lacks("it is being made"),
-        _ => found.lacks("it is broken, says the service"),
+        Some(VolumeState::Creating) => found.add_problem("it is being created"),
+        _ => found.add_problem("AWS reports that it has failed"),
     }
-    Some(found.seen())
+    Some(found.build())
 }
 
 /// Reads the current state of the resource.
-pub(crate) async fn look(place: &Place, path: &ResourcePath) -> Result<Option<ResourceSeen>, Failure> {
-    Ok(judge(place, path, &place.volumes(Scope::One(path)).await?))
+pub(crate) async fn observe(
+    aws: &AwsProvider,
+    path: &ResourcePath,
+) -> Result<Option<ObservedResource>, Failure> {
+    Ok(status_of(aws, path, &aws.volumes(Scope::One(path)).await?))
 }
 
-/// Makes the volume, or makes it larger.
+/// Creates the volume or grows it.
 pub(crate) async fn ensure(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &VolumeSpec,
-) -> Result<(Change, ResourceSeen), Failure> {
-    let path = &wanted.path;
-    let (kept, rest) = settle(living(place, path).await?, used);
-    let created = kept.is_none();
-    let volume = match kept {
+) -> Result<(Change, ObservedResource), Failure> {
+    let path = &request.path;
+    let (primary, duplicates) = split_duplicates(list_live(aws, path).await?, used);
+    let created = primary.is_none();
+    let volume = match primary {
         Some(volume) => volume,
-        None => create(place, wanted, spec).await?,
+        None => create(aws, request, spec).await?,
     };
-    for other in &rest {
+    for other in &duplicates {
         require_disposable(other)?;
-        delete(place, &other.id).await?;
+        delete(aws, &other.id).await?;
     }
-    let mut touched = ensure_size(place, path, &volume, spec).await?;
-    touched |= place.retag(&volume.id, &volume.label, &place.tags(wanted, VOLUME)).await?;
-    let change = change_of(created, touched);
-    Ok((change, until_ready(path, || look(place, path)).await?))
+    let mut changed = ensure_size(aws, path, &volume, spec).await?;
+    changed |= aws.retag(&volume.id, &volume.label, &aws.tags(request, VOLUME)).await?;
+    let change = change_of(created, changed);
+    Ok((change, until_ready(path, || observe(aws, path)).await?))
 }
 
 async fn ensure_size(
-    place: &Place,
+    aws: &AwsProvider,
     path: &ResourcePath,
-    volume: &Part<Volume>,
+    volume: &OwnedObject<Volume>,
     spec: &VolumeSpec,
 ) -> Result<bool, Failure> {
     let (size, zone) =
-        (volume.it.size().unwrap_or_default(), volume.it.availability_zone().unwrap_or_default());
+        (volume.inner.size().unwrap_or_default(), volume.inner.availability_zone().unwrap_or_default());
     if zone != spec.zone {
         let text = format!("`{path}` is in the zone {zone}, and cannot move to {}", spec.zone);
         return Err(
-            invalid(text).with_hint("keep the `zones` that the site had, and add new ones at the end")
+            invalid(text).with_hint("restore the site's previous `zones`, and add new zones at the end")
         );
     }
     match gib(spec.size_gib) {
-        wanted if wanted == size => Ok(false),
-        wanted if wanted < size => {
-            let text = format!("`{path}` has {size} GiB, and cannot become smaller");
+        desired if desired == size => Ok(false),
+        desired if desired < size => {
+            let text = format!("`{path}` has {size} GiB and cannot shrink");
             Err(invalid(text).with_hint("restore its size in the blueprint"))
         }
-        wanted => {
-            let call = place.ec2.modify_volume().volume_id(&volume.id).size(wanted);
-            call.send().await.map_err(fault("ModifyVolume"))?;
+        desired => {
+            let call = aws.ec2.modify_volume().volume_id(&volume.id).size(desired);
+            call.send().await.map_err(api_error("ModifyVolume"))?;
             Ok(true)
         }
     }
 }
 
-/// A size as the service counts it.
+/// Converts a size in GiB to the API's integer type.
 pub(crate) fn gib(size: u64) -> i32 {
     i32::try_from(size).unwrap_or(i32::MAX)
 }
 
-async fn create(place: &Place, wanted: &Wanted, spec: &VolumeSpec) -> Result<Part<Volume>, Failure> {
-    let path = &wanted.path;
-    for life in 0..LIVES {
-        let call = place.ec2.create_volume().availability_zone(&spec.zone).size(gib(spec.size_gib));
+async fn create(
+    aws: &AwsProvider,
+    request: &EnsureRequest,
+    spec: &VolumeSpec,
+) -> Result<OwnedObject<Volume>, Failure> {
+    let path = &request.path;
+    for attempt in 0..MAX_TOKEN_ATTEMPTS {
+        let call = aws.ec2.create_volume().availability_zone(&spec.zone).size(gib(spec.size_gib));
         let call = call.volume_type(VolumeType::Gp3).encrypted(true);
-        let call = call.tag_specifications(pending(ResourceType::Volume, &place.tags(wanted, VOLUME)));
-        match call.client_token(place.token(wanted, VOLUME, life)).send().await.map_err(fault("CreateVolume"))
+        let call = call.tag_specifications(pending(ResourceType::Volume, &aws.tags(request, VOLUME)));
+        match call
+            .client_token(aws.token(request, VOLUME, attempt))
+            .send()
+            .await
+            .map_err(api_error("CreateVolume"))
         {
-            // An earlier one of this name had another size.
-            Err(fault) if fault.is(&["IdempotentParameterMismatch"]) => continue,
-            made => drop(made?),
+            // The token was used for an earlier volume of another size.
+            Err(fault) if fault.has_code(&["IdempotentParameterMismatch"]) => continue,
+            response => drop(response?),
         }
-        // What is never listed is an earlier one that was removed, which the same token names.
-        let mut pauses = Pauses::new();
+        // If no volume appears, the token belongs to a deleted volume, so try the next token.
+        let mut backoff = Backoff::new();
         loop {
-            if let Some(volume) = settle(living(place, path).await?, used).0 {
+            if let Some(volume) = split_duplicates(list_live(aws, path).await?, used).0 {
                 return Ok(volume);
             }
-            if !pauses.listing(place).await {
+            if !backoff.wait_for_listing(aws).await {
                 break;
             }
         }
     }
-    Err(not_ready(format!("`{path}` is not in the listing yet")))
+    Err(not_ready(format!("`{path}` is not yet listed by AWS")))
 }
 
-async fn delete(place: &Place, id: &str) -> Result<(), Failure> {
-    gone(place.ec2.delete_volume().volume_id(id).send().await.map_err(fault("DeleteVolume")).map(drop))?;
-    place.bury(id);
+async fn delete(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
+    ignore_not_found(
+        aws.ec2.delete_volume().volume_id(id).send().await.map_err(api_error("DeleteVolume")).map(drop),
+    )?;
+    aws.mark_deleted(id);
     Ok(())
 }
 
-/// The machine that the volume is attached to, and by which name.
-pub(crate) fn holder(volume: &Volume) -> Option<&str> {
+/// The id of the instance that the volume is attached to.
+pub(crate) fn attached_instance(volume: &Volume) -> Option<&str> {
     volume.attachments().iter().find_map(VolumeAttachment::instance_id).filter(|id| !id.is_empty())
 }
 
-/// Takes the volume from a machine, and waits until it is free.
-pub(crate) async fn detach(place: &Place, id: &str, machine: &str) -> Result<(), Failure> {
-    let detached = place
+/// Detaches the volume from an instance and waits until it is free.
+pub(crate) async fn detach(aws: &AwsProvider, id: &str, machine: &str) -> Result<(), Failure> {
+    let detached = aws
         .ec2
         .detach_volume()
         .volume_id(id)
         .instance_id(machine)
         .send()
         .await
-        .map_err(fault("DetachVolume"));
+        .map_err(api_error("DetachVolume"));
     match detached {
-        // It was free, or is on its way.
-        Err(fault) if fault.is(&["IncorrectState", "InvalidAttachment.NotFound"]) => {}
-        detached => gone(detached.map(drop))?,
+        // The volume is already detached or detaching.
+        Err(fault) if fault.has_code(&["IncorrectState", "InvalidAttachment.NotFound"]) => {}
+        detached => ignore_not_found(detached.map(drop))?,
     }
-    let mut pauses = Pauses::new();
+    let mut backoff = Backoff::new();
     loop {
         let found =
-            place.ec2.describe_volumes().volume_ids(id).send().await.map_err(fault("DescribeVolumes"));
+            aws.ec2.describe_volumes().volume_ids(id).send().await.map_err(api_error("DescribeVolumes"));
         let free = match found {
-            Err(fault) if fault.is(NOT_FOUND) => true,
+            Err(fault) if fault.has_code(NOT_FOUND) => true,
             found => found?.volumes().iter().all(|volume| !used(volume)),
         };
         if free {
             return Ok(());
         }
-        pauses.pause(|| format!("the volume {id} is being detached")).await?;
+        backoff.wait(|| format!("the volume {id} is being detached")).await?;
     }
 }
 
-/// Removes the volume. It is taken from a machine of this cluster, and from no other.
-pub(crate) async fn remove(place: &Place, path: &ResourcePath) -> Result<Removed, Failure> {
-    let all = living(place, path).await?;
+/// Deletes the volume, detaching it first. Fails if it is attached to an instance outside this cluster.
+pub(crate) async fn remove(aws: &AwsProvider, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+    let all = list_live(aws, path).await?;
     for volume in &all {
-        if let Some(machine) = holder(&volume.it) {
-            let ours = place.instances(Scope::All).await?.iter().any(|instance| instance.id == machine);
+        if let Some(machine) = attached_instance(&volume.inner) {
+            let ours = aws.instances(Scope::All).await?.iter().any(|instance| instance.id == machine);
             if !ours {
-                let text = format!("`{path}` is attached to {machine}, which is not this cluster's");
-                return Err(not_ours(text).with_hint("detach it there if nobody needs it"));
+                let text =
+                    format!("`{path}` is attached to {machine}, which does not belong to this cluster");
+                return Err(not_owned(text).with_hint("detach the volume manually if it is no longer needed"));
             }
-            detach(place, &volume.id, machine).await?;
+            detach(aws, &volume.id, machine).await?;
         }
-        delete(place, &volume.id).await?;
+        delete(aws, &volume.id).await?;
     }
-    let mut pauses = Pauses::new();
-    while !living(place, path).await?.is_empty() {
-        pauses.pause(|| format!("`{path}` is being removed")).await?;
+    let mut backoff = Backoff::new();
+    while !list_live(aws, path).await?.is_empty() {
+        backoff.wait(|| format!("`{path}` is still being deleted")).await?;
     }
-    place.removed(path);
-    Ok(if all.is_empty() { Removed::Absent } else { Removed::Removed })
+    aws.record_removed(path);
+    Ok(if all.is_empty() { RemoveOutcome::Absent } else { RemoveOutcome::Removed })
 }

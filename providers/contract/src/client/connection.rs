@@ -1,6 +1,7 @@
-//! One connection to a provider process. It sends numbered calls and matches the answers, which arrive in any order.
+//! One connection to a provider process. Sends numbered calls and matches the responses, which arrive in any
+//! order.
 //!
-//! Every wait has an end: the greeting, each answer, and the last words of a process that is going.
+//! Every wait has a timeout: the handshake, each response, and the final log output of an exiting process.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,73 +18,76 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::redact::Redactor;
 use crate::protocol::framing::{LINE_LIMIT, LineError, next_line, write_lines};
-use crate::protocol::{self, CONTRACT_VERSION, Hello, Refusal, Verb, Welcome, describe_json_error};
+use crate::protocol::{
+    self, CONTRACT_VERSION, Hello, HelloRejection, HelloResponse, Method, describe_json_error,
+};
 use crate::{Failure, FailureClass};
 
-/// The other end of a conversation.
-pub struct Line {
-    /// What it says.
+/// The pipes and the handle of a started provider process.
+pub struct ProcessPipes {
+    /// The provider's standard output.
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
-    /// What it is told.
+    /// The provider's standard input.
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
-    /// Its life.
-    pub peer: Box<dyn Peer>,
+    /// The handle that stops the process.
+    pub handle: Box<dyn ProcessHandle>,
 }
 
-/// The life of whoever is at the other end.
+/// Controls the lifetime of a provider process.
 #[async_trait]
-pub trait Peer: Send {
-    /// Ends it at once.
+pub trait ProcessHandle: Send {
+    /// Kills the process immediately.
     fn kill(&mut self);
-    /// Waits a moment for its end, helps where it does not come, and says how it ended. The text is not cleaned.
-    async fn ended(&mut self) -> String;
+    /// Waits briefly for the process to exit, kills it otherwise, and describes how it exited. The text is
+    /// not redacted.
+    async fn wait_for_exit(&mut self) -> String;
 }
 
-/// A provider that answered the greeting.
-pub(crate) struct Greeted {
+/// A connection to a provider that has completed the handshake.
+pub(crate) struct Handshake {
     pub(crate) connection: Connection,
-    pub(crate) welcome: Welcome,
+    pub(crate) hello_response: HelloResponse,
 }
 
-/// What failures and logs call a provider, and what they must not show.
+/// The provider's name for errors and logs, and the redactor that keeps user data out of them.
 #[derive(Clone)]
-pub struct Told {
+pub struct LogContext {
     pub(crate) name: Arc<str>,
     pub(crate) redactor: Arc<Redactor>,
 }
 
-impl Told {
+impl LogContext {
     pub(crate) fn failure(&self, class: FailureClass, text: &str) -> Failure {
-        Failure::new(class, format!("provider `{}` {}", self.name, self.redactor.clean(text)))
+        Failure::new(class, format!("provider `{}` {}", self.name, self.redactor.redact(text)))
     }
 
-    pub(crate) fn cleaned(&self, mut failure: Failure) -> Failure {
-        failure.message = self.redactor.clean(&failure.message);
-        failure.hint = failure.hint.map(|hint| self.redactor.clean(&hint));
+    pub(crate) fn redact_failure(&self, mut failure: Failure) -> Failure {
+        failure.message = self.redactor.redact(&failure.message);
+        failure.hint = failure.hint.map(|hint| self.redactor.redact(&hint));
         failure
     }
 }
 
-/// A conversation that was begun.
+/// An open connection to a provider process.
 pub(crate) struct Connection {
     shared: Arc<Shared>,
     outbox: UnboundedSender<String>,
-    next: AtomicU64,
-    over: watch::Receiver<bool>,
+    next_id: AtomicU64,
+    closed: watch::Receiver<bool>,
     tasks: [AbortHandle; 2],
 }
 
 struct Shared {
-    told: Told,
+    context: LogContext,
     state: Mutex<State>,
     kill: Notify,
 }
 
 struct State {
     pending: BTreeMap<u64, oneshot::Sender<Result<Value, Failure>>>,
-    /// Why nothing more will come.
-    ended: Option<Failure>,
-    heard: Instant,
+    /// The reason why the connection closed, once it has.
+    close_reason: Option<Failure>,
+    last_response_at: Instant,
 }
 
 impl Shared {
@@ -92,7 +96,7 @@ impl Shared {
     }
 }
 
-/// How much longer than its deadline an answer is awaited, for its way.
+/// Extra time after a call's deadline, so that the provider's own timeout error can arrive.
 const GRACE: Duration = Duration::from_secs(2);
 
 impl Drop for Connection {
@@ -101,239 +105,262 @@ impl Drop for Connection {
     }
 }
 
-/// Greets whoever is at the other end; it has `limit` to answer.
-pub(crate) async fn greet(
-    mut line: Line,
+/// Sends `hello` and waits up to `limit` for the provider's response.
+pub(crate) async fn handshake(
+    mut pipes: ProcessPipes,
     hello: &Hello,
-    told: Told,
+    context: LogContext,
     limit: Duration,
-) -> Result<Greeted, Failure> {
-    let mut reader = BufReader::new(line.reader);
-    let greeting = async {
-        // One that is gone already, or has not read yet, is told apart by what it says.
-        let _ = line.writer.write_all(protocol::hello(hello).as_bytes()).await;
-        let _ = line.writer.flush().await;
-        first_word(&mut reader).await
+) -> Result<Handshake, Failure> {
+    let mut reader = BufReader::new(pipes.reader);
+    let exchange = async {
+        // Ignore write errors: reading the output shows whether the process has exited.
+        let _ = pipes.writer.write_all(protocol::hello(hello).as_bytes()).await;
+        let _ = pipes.writer.flush().await;
+        read_handshake_reply(&mut reader).await
     };
-    let welcome = match timeout(limit, greeting).await {
+    let hello_response = match timeout(limit, exchange).await {
         Err(_) => {
-            line.peer.kill();
-            let text = format!("did not answer the greeting within {limit:?}; {}", line.peer.ended().await);
-            return Err(told.failure(FailureClass::Transient, &text));
-        }
-        Ok(First::Welcome(welcome)) if welcome.contract != CONTRACT_VERSION => {
+            pipes.handle.kill();
             let text = format!(
-                "{} speaks version {} of the contract, and this Castrum speaks version {CONTRACT_VERSION}",
-                welcome.version, welcome.contract
+                "did not complete the handshake within {limit:?}; it {}",
+                pipes.handle.wait_for_exit().await
             );
-            let hint = "use a provider and a Castrum of the same contract version";
-            return Err(told.failure(FailureClass::Unsupported, &text).with_hint(hint));
+            return Err(context.failure(FailureClass::Transient, &text));
         }
-        Ok(First::Welcome(welcome)) => welcome,
-        Ok(First::Refused(refusal)) => return Err(told.cleaned(refusal.failure)),
-        Ok(First::Rubbish(text)) => return Err(told.breach(&text)),
-        Ok(First::End) => {
-            let text = format!("ended before it answered the greeting; {}", line.peer.ended().await);
-            return Err(told.failure(FailureClass::Transient, &text));
+        Ok(HandshakeReply::Accepted(hello_response)) if hello_response.contract != CONTRACT_VERSION => {
+            let text = format!(
+                "{} implements contract version {}, but this Castrum implements version {CONTRACT_VERSION}",
+                hello_response.version, hello_response.contract
+            );
+            let hint = "use provider and Castrum releases with the same contract version";
+            return Err(context.failure(FailureClass::Unsupported, &text).with_hint(hint));
+        }
+        Ok(HandshakeReply::Accepted(hello_response)) => hello_response,
+        Ok(HandshakeReply::Refused(refusal)) => return Err(context.redact_failure(refusal.failure)),
+        Ok(HandshakeReply::Malformed(text)) => return Err(context.protocol_violation(&text)),
+        Ok(HandshakeReply::Eof) => {
+            let text = format!("did not complete the handshake; it {}", pipes.handle.wait_for_exit().await);
+            return Err(context.failure(FailureClass::Transient, &text));
         }
     };
     let (outbox, lines) = unbounded_channel();
     let shared = Arc::new(Shared {
-        told,
-        state: Mutex::new(State { pending: BTreeMap::new(), ended: None, heard: Instant::now() }),
+        context,
+        state: Mutex::new(State {
+            pending: BTreeMap::new(),
+            close_reason: None,
+            last_response_at: Instant::now(),
+        }),
         kill: Notify::new(),
     });
-    let (tell_over, over) = watch::channel(false);
-    let reading = tokio::spawn(read_lines(reader, line.peer, Arc::clone(&shared), tell_over));
-    let writing = tokio::spawn(write_lines(line.writer, lines));
+    let (closed_sender, closed) = watch::channel(false);
+    let reading = tokio::spawn(read_lines(reader, pipes.handle, Arc::clone(&shared), closed_sender));
+    let writing = tokio::spawn(write_lines(pipes.writer, lines));
     let tasks = [reading.abort_handle(), writing.abort_handle()];
-    Ok(Greeted { connection: Connection { shared, outbox, next: AtomicU64::new(1), over, tasks }, welcome })
+    Ok(Handshake {
+        connection: Connection { shared, outbox, next_id: AtomicU64::new(1), closed, tasks },
+        hello_response,
+    })
 }
 
-enum First {
-    Welcome(Welcome),
-    Refused(Refusal),
-    Rubbish(String),
-    End,
+enum HandshakeReply {
+    Accepted(HelloResponse),
+    Refused(HelloRejection),
+    Malformed(String),
+    Eof,
 }
 
-async fn first_word(reader: &mut (impl tokio::io::AsyncBufRead + Unpin)) -> First {
+async fn read_handshake_reply(reader: &mut (impl tokio::io::AsyncBufRead + Unpin)) -> HandshakeReply {
     let mut line = Vec::new();
     loop {
         let line = match next_line(reader, &mut line, LINE_LIMIT).await {
             Ok(Some(line)) => line,
-            Ok(None) | Err(LineError::Read(_)) => return First::End,
-            Err(error) => return First::Rubbish(error.to_string()),
+            Ok(None) | Err(LineError::Read(_)) => return HandshakeReply::Eof,
+            Err(error) => return HandshakeReply::Malformed(error.to_string()),
         };
-        let Some(message) = parse(&line) else { return First::Rubbish(rubbish(&line)) };
-        let read = match message["say"].as_str() {
-            Some("hello") => serde_json::from_value(message).map(First::Welcome),
-            Some("refuse") => serde_json::from_value(message).map(First::Refused),
+        let Some(message) = parse(&line) else { return HandshakeReply::Malformed(describe_malformed(&line)) };
+        let read = match message["type"].as_str() {
+            Some("hello") => serde_json::from_value(message).map(HandshakeReply::Accepted),
+            Some("reject") => serde_json::from_value(message).map(HandshakeReply::Refused),
             _ => continue,
         };
-        return read.unwrap_or_else(|error| First::Rubbish(describe_json_error(&error)));
+        return read.unwrap_or_else(|error| HandshakeReply::Malformed(describe_json_error(&error)));
     }
 }
 
-/// A message is an object.
+/// Parses a line. Only a JSON object is a valid message.
 fn parse(line: &[u8]) -> Option<Value> {
     serde_json::from_slice(line).ok().filter(Value::is_object)
 }
 
-fn rubbish(line: &[u8]) -> String {
+fn describe_malformed(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line);
-    format!("no message: {}", text.chars().take(80).collect::<String>())
+    format!("expected a JSON object, found: {}", text.chars().take(80).collect::<String>())
 }
 
-impl Told {
-    fn breach(&self, text: &str) -> Failure {
-        self.failure(FailureClass::Invalid, &format!("does not keep to the protocol: {text}"))
-            .with_hint("a provider writes messages to standard output, and all else to standard error")
+impl LogContext {
+    fn protocol_violation(&self, text: &str) -> Failure {
+        self.failure(FailureClass::Invalid, &format!("violated the protocol: {text}")).with_hint(
+            "a provider must write only protocol messages to standard output, and logs to standard error",
+        )
     }
 }
 
 async fn read_lines(
     mut reader: BufReader<Box<dyn AsyncRead + Send + Unpin>>,
-    mut peer: Box<dyn Peer>,
+    mut handle: Box<dyn ProcessHandle>,
     shared: Arc<Shared>,
-    over: watch::Sender<bool>,
+    closed: watch::Sender<bool>,
 ) {
     let mut line = Vec::new();
-    let breach = loop {
+    let violation = loop {
         let read = tokio::select! {
             read = next_line(&mut reader, &mut line, LINE_LIMIT) => read,
             () = shared.kill.notified() => {
-                peer.kill();
+                handle.kill();
                 break None;
             }
         };
         match read {
             Ok(Some(line)) => match parse(&line) {
-                Some(message) => shared.hear(message),
-                None => break Some(rubbish(&line)),
+                Some(message) => shared.handle_message(message),
+                None => break Some(describe_malformed(&line)),
             },
             Ok(None) | Err(LineError::Read(_)) => break None,
             Err(error) => break Some(error.to_string()),
         }
     };
-    let failure = match breach {
+    let failure = match violation {
         Some(text) => {
-            peer.kill();
-            shared.told.breach(&text)
+            handle.kill();
+            shared.context.protocol_violation(&text)
         }
-        None => shared.told.failure(FailureClass::Transient, &peer.ended().await),
+        None => shared.context.failure(FailureClass::Transient, &handle.wait_for_exit().await),
     };
     let pending = {
         let mut state = shared.state();
-        state.ended = Some(failure.clone());
+        state.close_reason = Some(failure.clone());
         std::mem::take(&mut state.pending)
     };
-    over.send_replace(true);
-    for answer in pending.into_values() {
-        let _ = answer.send(Err(failure.clone()));
+    closed.send_replace(true);
+    for sender in pending.into_values() {
+        let _ = sender.send(Err(failure.clone()));
     }
-    // What breached the protocol is gone before anybody starts another.
-    peer.ended().await;
+    // Reap the process, including one that was killed for a protocol violation.
+    handle.wait_for_exit().await;
 }
 
 impl Shared {
-    fn hear(&self, mut message: Value) {
+    fn handle_message(&self, mut message: Value) {
         let id = message["id"].as_u64();
-        let said = message["say"].as_str().unwrap_or_default().to_owned();
-        let result = match (said.as_str(), id) {
-            ("answer", Some(_)) => Ok(message["result"].take()),
+        let message_type = message["type"].as_str().unwrap_or_default().to_owned();
+        let result = match (message_type.as_str(), id) {
+            ("response", Some(_)) => Ok(message["result"].take()),
             ("failure", Some(_)) => Err(match serde_json::from_value(message["failure"].take()) {
-                Ok(failure) => self.told.cleaned(failure),
-                Err(error) => {
-                    self.told.breach(&format!("a failure cannot be read ({})", describe_json_error(&error)))
-                }
+                Ok(failure) => self.context.redact_failure(failure),
+                Err(error) => self.context.protocol_violation(&format!(
+                    "malformed error response ({})",
+                    describe_json_error(&error)
+                )),
             }),
             _ => {
-                tracing::debug!(provider = &*self.told.name, "a message that is not known was left out");
+                tracing::debug!(provider = &*self.context.name, "ignoring a message of an unknown type");
                 return;
             }
         };
         let mut state = self.state();
-        state.heard = Instant::now();
+        state.last_response_at = Instant::now();
         let awaited = id.and_then(|id| state.pending.remove(&id));
         drop(state);
         if let Some(awaited) = awaited {
             let _ = awaited.send(result);
         } else {
-            // The second answer to a call, or one to a call that was given up.
-            tracing::debug!(provider = &*self.told.name, id, "an answer that nobody awaits");
+            // A duplicate response, or a response to a cancelled call.
+            tracing::debug!(
+                provider = &*self.context.name,
+                id,
+                "ignoring a response that matches no pending call"
+            );
         }
     }
 }
 
 impl Connection {
-    /// Why nothing more will come of it.
-    pub(crate) fn ended(&self) -> Option<Failure> {
-        self.shared.state().ended.clone()
+    /// The reason why the connection closed, or `None` while it is open.
+    pub(crate) fn close_reason(&self) -> Option<Failure> {
+        self.shared.state().close_reason.clone()
     }
 
-    /// Ends the other end at once.
+    /// Kills the provider process immediately.
     pub(crate) fn kill(&self) {
         self.shared.kill.notify_one();
     }
 
-    /// Waits until nothing more will come, at most so long. Whether it is so.
-    pub(crate) async fn over(&self, limit: Duration) -> bool {
-        let mut over = self.over.clone();
-        timeout(limit, over.wait_for(|over| *over)).await.is_ok()
+    /// Waits up to `limit` for the connection to close. Returns whether it closed.
+    pub(crate) async fn wait_closed(&self, limit: Duration) -> bool {
+        let mut closed = self.closed.clone();
+        timeout(limit, closed.wait_for(|closed| *closed)).await.is_ok()
     }
 
-    /// Asks for the end, and waits for it as long as `limit`.
+    /// Sends `shutdown` and kills the process if it has not exited within `limit`.
     pub(crate) async fn shutdown(&self, limit: Duration) {
         let _ = self.outbox.send(protocol::shutdown());
-        if !self.over(limit).await {
+        if !self.wait_closed(limit).await {
             self.kill();
         }
     }
 
-    /// Asks, and waits for the answer until the deadline. A call that is dropped is cancelled.
-    pub(crate) async fn call(&self, verb: &Verb, deadline: Duration) -> Result<Value, Failure> {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
+    /// Sends a call and waits for the response until the deadline. Dropping the future cancels the call.
+    pub(crate) async fn call(&self, method: &Method, deadline: Duration) -> Result<Value, Failure> {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
-        let line = protocol::call(id, deadline_ms, verb);
+        let line = protocol::call(id, deadline_ms, method);
         if line.len() > LINE_LIMIT {
-            return Err(self.shared.told.failure(FailureClass::Invalid, "cannot be asked this much at once"));
+            return Err(self.shared.context.failure(
+                FailureClass::Invalid,
+                "cannot be sent this request, which exceeds the message size limit",
+            ));
         }
-        let (answer, mut answered) = oneshot::channel();
+        let (sender, mut receiver) = oneshot::channel();
         let sent = {
             let mut state = self.shared.state();
-            if let Some(ended) = &state.ended {
-                return Err(ended.clone());
+            if let Some(reason) = &state.close_reason {
+                return Err(reason.clone());
             }
-            state.pending.insert(id, answer);
+            state.pending.insert(id, sender);
             Instant::now()
         };
-        let _asking = Asking { connection: self, id };
+        let _pending_call = PendingCall { connection: self, id };
         let _ = self.outbox.send(line);
-        match timeout(deadline + GRACE, &mut answered).await {
+        match timeout(deadline + GRACE, &mut receiver).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(self.shared.told.failure(FailureClass::Transient, "was given up")),
+            Ok(Err(_)) => Err(self
+                .shared
+                .context
+                .failure(FailureClass::Transient, "closed the connection before responding")),
             Err(_) => {
-                if self.shared.state().heard <= sent {
-                    // Not a word since the question: it hangs, and the next call gets a new one.
+                if self.shared.state().last_response_at <= sent {
+                    // The process has sent nothing since the request, so assume that it hangs. The next call
+                    // restarts it.
                     self.kill();
                 }
                 Err(self
                     .shared
-                    .told
-                    .failure(FailureClass::Transient, &format!("did not answer within {deadline:?}")))
+                    .context
+                    .failure(FailureClass::Transient, &format!("did not respond within {deadline:?}")))
             }
         }
     }
 }
 
-/// A call under way. When it is dropped without an answer, the other end is told that nobody waits any more.
-struct Asking<'a> {
+/// A call in flight. Dropping it before the response arrives sends `cancel` to the provider.
+struct PendingCall<'a> {
     connection: &'a Connection,
     id: u64,
 }
 
-impl Drop for Asking<'_> {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
         if self.connection.shared.state().pending.remove(&self.id).is_some() {
             let _ = self.connection.outbox.send(protocol::cancel(self.id));

@@ -14,21 +14,21 @@ use tokio::process::{Child, ChildStderr, Command};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::client::Launch;
-use crate::client::connection::{Line, Peer, Told};
+use crate::client::Launcher;
+use crate::client::connection::{LogContext, ProcessHandle, ProcessPipes};
 use crate::protocol::framing::next_line;
 use crate::{Failure, FailureClass};
 
-/// What the name of every provider's executable begins with.
+/// The file name prefix of every provider executable.
 pub const EXECUTABLE_PREFIX: &str = "castrum-provider-";
-/// How long a process that closed its output may take to end.
-const ENDING: Duration = Duration::from_secs(1);
-/// How long a program may be written to when it is to be started.
-const BUSY: Duration = Duration::from_secs(2);
-/// How many of its last lines are told.
+/// How long a process may take to exit after closing its output.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to retry starting an executable that is open for writing (`ETXTBSY`).
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many trailing log lines an error message includes.
 const LAST_LINES: usize = 8;
-/// The longest line of log that is read as one.
-const LOG_LINE: usize = 64 * 1024;
+/// The maximum length of a log line, in bytes.
+const LOG_LINE_LIMIT: usize = 64 * 1024;
 
 /// The executable of a provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,16 +43,16 @@ impl Executable {
         Self { name: name.into(), path: path.into() }
     }
 
-    /// The first executable of the provider `name` in the folders `places`.
-    pub fn find(name: &str, places: &[PathBuf]) -> Option<Self> {
-        let files = places.iter().map(|place| place.join(format!("{EXECUTABLE_PREFIX}{name}")));
+    /// Finds the first executable of the provider `name` in `dirs`.
+    pub fn find(name: &str, dirs: &[PathBuf]) -> Option<Self> {
+        let files = dirs.iter().map(|dir| dir.join(format!("{EXECUTABLE_PREFIX}{name}")));
         files.into_iter().find(|file| is_executable(file)).map(|path| Self::at(name, path))
     }
 
-    /// The executables of all providers in the folders `places`, by name; the first of a name counts.
-    pub fn all(places: &[PathBuf]) -> BTreeMap<String, Self> {
+    /// Finds all provider executables in `dirs`, keyed by provider name. Earlier directories take precedence.
+    pub fn all(dirs: &[PathBuf]) -> BTreeMap<String, Self> {
         let mut found = BTreeMap::new();
-        for entry in places.iter().filter_map(|place| std::fs::read_dir(place).ok()).flatten().flatten() {
+        for entry in dirs.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten() {
             let file = entry.file_name();
             let Some(name) = file.to_str().and_then(|file| file.strip_prefix(EXECUTABLE_PREFIX)) else {
                 continue;
@@ -69,7 +69,7 @@ impl Executable {
         &self.name
     }
 
-    /// Where it is.
+    /// The path of the executable.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -80,12 +80,12 @@ fn is_executable(path: &Path) -> bool {
 }
 
 #[async_trait]
-impl Launch for Executable {
+impl Launcher for Executable {
     fn name(&self) -> &str {
         &self.name
     }
 
-    async fn launch(&self, told: &Told) -> Result<Line, Failure> {
+    async fn launch(&self, context: &LogContext) -> Result<ProcessPipes, Failure> {
         let mut command = Command::new(&self.path);
         // A provider must not see the passphrases of the keyring or of backups.
         let is_passphrase = |name: &str| name.starts_with("CASTRUM_") && name.contains("_PASSPHRASE");
@@ -93,40 +93,40 @@ impl Launch for Executable {
         {
             command.env_remove(variable);
         }
-        // A group of its own: Ctrl-C asks Castrum to stop, and Castrum lets the provider finish what it does.
+        // A separate process group keeps Ctrl-C from reaching the provider, so that it can finish its calls.
         command.process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = spawn(&mut command).await.map_err(|error| self.not_started(&error))?;
+        let mut child = spawn(&mut command).await.map_err(|error| self.spawn_failure(&error))?;
         let (Some(stdin), Some(stdout), Some(stderr)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return Err(told.failure(FailureClass::Transient, "could not be given pipes"));
+            return Err(context.failure(FailureClass::Transient, "started without standard I/O pipes"));
         };
         let last = LastLines::default();
-        let log = Some(tokio::spawn(log(stderr, last.clone(), told.clone())));
-        let peer = Box::new(Process { child, log, last });
-        Ok(Line { reader: Box::new(stdout), writer: Box::new(stdin), peer })
+        let log = Some(tokio::spawn(log(stderr, last.clone(), context.clone())));
+        let handle = Box::new(Process { child, log, last });
+        Ok(ProcessPipes { reader: Box::new(stdout), writer: Box::new(stdin), handle })
     }
 }
 
 impl Executable {
-    fn not_started(&self, error: &io::Error) -> Failure {
-        // Beside being written to just now, what keeps a program from starting stays.
+    fn spawn_failure(&self, error: &io::Error) -> Failure {
+        // Only a busy executable and low memory are temporary.
         let class = match error.kind() {
             io::ErrorKind::ExecutableFileBusy | io::ErrorKind::OutOfMemory => FailureClass::Transient,
             _ => FailureClass::Invalid,
         };
-        Failure::new(class, format!("`{}` cannot be started: {error}", self.path.display()))
+        Failure::new(class, format!("failed to start `{}`: {error}", self.path.display()))
     }
 }
 
-/// Starts a program; one that is being written, as when it is replaced by a newer one, is waited for.
+/// Spawns the command, retrying while the executable is open for writing, as during an upgrade.
 async fn spawn(command: &mut Command) -> io::Result<Child> {
-    let until = Instant::now() + BUSY;
+    let until = Instant::now() + BUSY_TIMEOUT;
     loop {
         match command.spawn() {
             Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy && Instant::now() < until => {
-                sleep(BUSY / 40).await;
+                sleep(BUSY_TIMEOUT / 40).await;
             }
             spawned => return spawned,
         }
@@ -152,28 +152,28 @@ impl LastLines {
     }
 }
 
-/// Takes in what the process logs: cleaned, to our own log, and the last of it for failures.
-async fn log(stderr: ChildStderr, last: LastLines, told: Told) {
+/// Forwards the provider's standard error to our log, redacted, and keeps the last lines for error messages.
+async fn log(stderr: ChildStderr, last: LastLines, context: LogContext) {
     let (mut reader, mut line) = (BufReader::new(stderr), Vec::new());
     loop {
-        let read = match next_line(&mut reader, &mut line, LOG_LINE).await {
+        let read = match next_line(&mut reader, &mut line, LOG_LINE_LIMIT).await {
             Ok(Some(read)) => read,
             Ok(None) | Err(crate::protocol::framing::LineError::Read(_)) => return,
-            // The rest of it follows as lines of their own.
+            // The remainder is read as further lines.
             Err(crate::protocol::framing::LineError::TooLong(_)) => std::mem::take(&mut line),
         };
-        let text = told.redactor.clean(&String::from_utf8_lossy(&read));
+        let text = context.redactor.redact(&String::from_utf8_lossy(&read));
         if !text.is_empty() {
-            tracing::info!(provider = &*told.name, "{text}");
+            tracing::info!(provider = &*context.name, "{text}");
             last.push(text);
         }
     }
 }
 
-/// A process that serves.
+/// A running provider process.
 struct Process {
     child: Child,
-    /// Until it was awaited.
+    /// The log forwarding task; `None` once it has been awaited.
     log: Option<JoinHandle<()>>,
     last: LastLines,
 }
@@ -187,30 +187,30 @@ impl Drop for Process {
 }
 
 #[async_trait]
-impl Peer for Process {
+impl ProcessHandle for Process {
     fn kill(&mut self) {
-        // It may have ended by itself; then its own status is what counts.
+        // The process may have exited already, in which case its own exit status is reported.
         let _ = self.child.start_kill();
     }
 
-    async fn ended(&mut self) -> String {
-        let status = if let Ok(status) = timeout(ENDING, self.child.wait()).await {
+    async fn wait_for_exit(&mut self) -> String {
+        let status = if let Ok(status) = timeout(EXIT_TIMEOUT, self.child.wait()).await {
             status
         } else {
             let _ = self.child.start_kill();
-            match timeout(ENDING, self.child.wait()).await {
+            match timeout(EXIT_TIMEOUT, self.child.wait()).await {
                 Ok(status) => status,
-                Err(_) => return "does not end, though it was killed".to_owned(),
+                Err(_) => return "is still running after being killed".to_owned(),
             }
         };
-        // What it wrote last is still on its way.
+        // The last log lines may still be in the pipe.
         if let Some(log) = self.log.take() {
-            let _ = timeout(ENDING, log).await;
+            let _ = timeout(EXIT_TIMEOUT, log).await;
         }
         let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
         match self.last.text() {
-            Some(lines) => format!("ended ({status}) and said last: {lines}"),
-            None => format!("ended ({status}) without a word"),
+            Some(lines) => format!("exited ({status}); last log lines: {lines}"),
+            None => format!("exited ({status}) without logging anything"),
         }
     }
 }

@@ -8,16 +8,16 @@ use std::sync::{Mutex, PoisonError};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
-use crate::BootData;
+use crate::UserData;
 
-/// Words of boot data that are at least this long are secret; shorter ones are words of any language.
-const SECRET: usize = 16;
-/// What is put in their place.
-pub(crate) const HIDDEN: &str = "[boot data]";
-/// The longest that is shown of one text.
-const SHOWN: usize = 400;
+/// Words in user data of at least this length are treated as secrets. Shorter ones are ordinary words.
+const MIN_SECRET_LEN: usize = 16;
+/// The placeholder that replaces a secret.
+pub(crate) const REDACTED: &str = "[user data]";
+/// Longer texts are truncated to this many characters.
+const MAX_TEXT_LEN: usize = 400;
 
-/// The words that must not be shown.
+/// Removes known user data from text.
 #[derive(Default)]
 pub(crate) struct Redactor {
     secrets: Mutex<Secrets>,
@@ -25,54 +25,54 @@ pub(crate) struct Redactor {
 
 #[derive(Default)]
 struct Secrets {
-    /// Whether one of them was said.
-    told: bool,
+    /// Whether any text contained a secret.
+    leaked: bool,
     words: BTreeSet<String>,
     encoded: BTreeSet<String>,
 }
 
 impl Redactor {
-    /// Takes in what must not be shown from now on.
-    pub(crate) fn learn(&self, boot_data: &BootData) {
+    /// Registers user data to redact from now on.
+    pub(crate) fn register(&self, user_data: &UserData) {
         let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
-        secrets.words.extend(long_words(boot_data.expose()).map(str::to_owned));
-        secrets.encoded.insert(BASE64_STANDARD.encode(boot_data.expose()));
+        secrets.words.extend(long_words(user_data.expose()).map(str::to_owned));
+        secrets.encoded.insert(BASE64_STANDARD.encode(user_data.expose()));
     }
 
-    /// Whether anything that was cleaned had to be.
-    pub(crate) fn told(&self) -> bool {
-        self.secrets.lock().unwrap_or_else(PoisonError::into_inner).told
+    /// Whether any text so far needed redaction.
+    pub(crate) fn leaked(&self) -> bool {
+        self.secrets.lock().unwrap_or_else(PoisonError::into_inner).leaked
     }
 
-    /// The text as it may be shown.
-    pub(crate) fn clean(&self, text: &str) -> String {
+    /// Returns the text as one printable line, redacted and truncated.
+    pub(crate) fn redact(&self, text: &str) -> String {
         let mut text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
         let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
         if long_words(&text).next().is_some() {
             for word in &secrets.words {
                 if text.contains(word.as_str()) {
-                    text = text.replace(word, HIDDEN);
+                    text = text.replace(word, REDACTED);
                 }
             }
             let encoded = |word: &&str| secrets.encoded.iter().any(|known| known.contains(*word));
             let found: Vec<String> = long_words(&text).filter(encoded).map(str::to_owned).collect();
             for word in found {
-                text = text.replace(&word, HIDDEN);
+                text = text.replace(&word, REDACTED);
             }
         }
-        secrets.told |= text.contains(HIDDEN);
+        secrets.leaked |= text.contains(REDACTED);
         drop(secrets);
         let text = text.trim();
-        match text.char_indices().nth(SHOWN) {
+        match text.char_indices().nth(MAX_TEXT_LEN) {
             Some((at, _)) => format!("{} ...", &text[..at]),
             None => text.to_owned(),
         }
     }
 }
 
-/// The long words of a text, of letters and digits.
+/// The alphanumeric words of `text` that are long enough to be secrets.
 fn long_words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| word.len() >= SECRET)
+    text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| word.len() >= MIN_SECRET_LEN)
 }
 
 #[cfg(test)]
@@ -83,30 +83,34 @@ mod tests {
 
     fn redactor() -> Redactor {
         let redactor = Redactor::default();
-        redactor.learn(&BootData::new(format!("#cloud-config\nwrite_files: [{{content: {TOKEN}}}]\n")));
+        redactor.register(&UserData::new(format!("#cloud-config\nwrite_files: [{{content: {TOKEN}}}]\n")));
         redactor
     }
 
     #[test]
-    fn boot_data_is_taken_out_in_every_spelling() {
+    fn user_data_is_redacted_in_every_encoding() {
         let encoded = BASE64_STANDARD.encode(format!("#cloud-config\nwrite_files: [{{content: {TOKEN}}}]\n"));
         let json = serde_json::to_string(&format!("a\n{TOKEN}\nb")).expect("JSON");
-        for said in [TOKEN.to_owned(), format!("x{TOKEN}y"), json, encoded.clone(), encoded[8..64].to_owned()]
+        for leak in [TOKEN.to_owned(), format!("x{TOKEN}y"), json, encoded.clone(), encoded[8..64].to_owned()]
         {
-            let shown = redactor().clean(&format!("user data: {said}"));
-            assert!(shown.contains(HIDDEN), "{shown}");
+            let shown = redactor().redact(&format!("user data: {leak}"));
+            assert!(shown.contains(REDACTED), "{shown}");
             assert!(!shown.contains(TOKEN) && !shown.contains(&encoded[8..64]), "{shown}");
         }
     }
 
     #[test]
-    fn all_else_is_shown_in_one_line() {
+    fn other_text_is_kept_as_one_printable_line() {
         assert_eq!(
-            redactor().clean(" no such image:\n\u{1b}[31mdebian-12\n"),
+            redactor().redact(" no such image:\n\u{1b}[31mdebian-12\n"),
             "no such image:  [31mdebian-12"
         );
-        assert_eq!(redactor().clean(&"x".repeat(SHOWN + 1)).len(), SHOWN + 4);
+        assert_eq!(redactor().redact(&"x".repeat(MAX_TEXT_LEN + 1)).len(), MAX_TEXT_LEN + 4);
         let digest = "f".repeat(64);
-        assert_eq!(redactor().clean(&digest), digest, "a digest that was never told is no secret");
+        assert_eq!(
+            redactor().redact(&digest),
+            digest,
+            "a digest that is not in the user data must not be redacted"
+        );
     }
 }

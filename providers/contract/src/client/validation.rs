@@ -9,51 +9,51 @@ use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 
 use crate::protocol::framing::{LINE_LIMIT, next_line};
-use crate::protocol::{self, Refusal, Validation, ValidationRequest};
-use crate::{Deadlines, Failure, FailureClass, Hello, Launch, Told};
+use crate::protocol::{self, HelloRejection, Validation, ValidationRequest};
+use crate::{CallTimeouts, Failure, FailureClass, Hello, Launcher, LogContext};
 
 /// Starts a provider process and asks it to validate the settings of `site`.
 ///
 /// Fails if the provider gives no verdict: it does not start, does not answer, or does not implement validation.
 pub async fn validate(
-    launch: &dyn Launch,
+    launcher: &dyn Launcher,
     site: &SiteName,
     request: &ValidationRequest,
 ) -> Result<Validation, Failure> {
-    let told = Told { name: launch.name().into(), redactor: Arc::default() };
-    let mut line = launch.launch(&told).await?;
+    let context = LogContext { name: launcher.name().into(), redactor: Arc::default() };
+    let mut pipes = launcher.launch(&context).await?;
     let hello = Hello::new(ClusterId::from_bytes([0; 6]), site.clone(), request.settings.clone());
     let exchange = async {
         // A process that has exited is detected by the end of its output.
-        let _ = line.writer.write_all(protocol::validate(&hello, &request.zones).as_bytes()).await;
-        let _ = line.writer.flush().await;
-        let (mut reader, mut buffer) = (BufReader::new(&mut line.reader), Vec::new());
+        let _ = pipes.writer.write_all(protocol::validate(&hello, &request.zones).as_bytes()).await;
+        let _ = pipes.writer.flush().await;
+        let (mut reader, mut buffer) = (BufReader::new(&mut pipes.reader), Vec::new());
         loop {
             let text = next_line(&mut reader, &mut buffer, LINE_LIMIT).await.ok()??;
             let message: Value = serde_json::from_slice(&text).ok()?;
-            if matches!(message["say"].as_str(), Some("validated" | "refuse" | "hello")) {
+            if matches!(message["type"].as_str(), Some("validated" | "reject" | "hello")) {
                 return Some(message);
             }
         }
     };
-    let answer = timeout(Deadlines::default().greeting, exchange).await.ok().flatten();
-    drop(line.writer);
-    let ended = line.peer.ended().await;
-    let Some(answer) = answer else {
-        return Err(told.failure(FailureClass::Transient, &format!("gave no valid answer and {ended}")));
+    let response = timeout(CallTimeouts::default().handshake, exchange).await.ok().flatten();
+    drop(pipes.writer);
+    let exit = pipes.handle.wait_for_exit().await;
+    let Some(response) = response else {
+        return Err(context.failure(FailureClass::Transient, &format!("sent no valid response and {exit}")));
     };
-    let mut validation = match serde_json::from_value(answer.clone()) {
-        Ok(Refusal { failure }) if failure.class == FailureClass::Invalid => {
+    let mut validation = match serde_json::from_value(response.clone()) {
+        Ok(HelloRejection { failure }) if failure.class == FailureClass::Invalid => {
             let problem = SettingProblem { path: Vec::new(), message: failure.message, hint: failure.hint };
             Validation { problems: vec![problem], default_pool: None }
         }
-        Ok(Refusal { failure }) => return Err(told.cleaned(failure)),
-        Err(_) => serde_json::from_value(answer)
-            .map_err(|_| told.failure(FailureClass::Unsupported, "does not implement validation"))?,
+        Ok(HelloRejection { failure }) => return Err(context.redact_failure(failure)),
+        Err(_) => serde_json::from_value(response)
+            .map_err(|_| context.failure(FailureClass::Unsupported, "does not implement validation"))?,
     };
     for problem in &mut validation.problems {
-        problem.message = told.redactor.clean(&problem.message);
-        problem.hint = problem.hint.take().map(|hint| told.redactor.clean(&hint));
+        problem.message = context.redactor.redact(&problem.message);
+        problem.hint = problem.hint.take().map(|hint| context.redactor.redact(&hint));
     }
     Ok(validation)
 }

@@ -1,4 +1,4 @@
-//! The names of the checks, each with the MUST that it holds.
+//! The names of the checks, each with the contract requirement that it verifies.
 
 use serde::{Serialize, Serializer};
 
@@ -11,7 +11,7 @@ macro_rules! checks {
         }
 
         impl Check {
-            /// All checks, in the order in which they are made.
+            /// All checks, in the order in which they run.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
             /// The check's name.
@@ -19,7 +19,7 @@ macro_rules! checks {
                 match self { $(Self::$variant => $name),* }
             }
 
-            /// What a provider must do: the first field of the contract's row.
+            /// The requirement, as written in `docs/extending/provider-contract.md`.
             pub fn must(self) -> &'static str {
                 match self { $(Self::$variant => $must),* }
             }
@@ -29,45 +29,46 @@ macro_rules! checks {
 
 checks! {
     Preflight, "preflight",
-        "name in `preflight` what the host or account lacks, with the remedy";
-    PowerTold, "power-told",
-        "say by `abilities` what it says by `power`: both or neither";
+        "report in `preflight` what the host or account is missing, with a hint";
+    PowerCapability, "power-capability",
+        "implement power control if and only if its capabilities include it";
     Unsupported, "unsupported",
-        "refuse with `Unsupported` what is not among its abilities";
-    MakeOnce, "make-once",
-        "make a resource once, however often it is asked: the second `ensure` answers `Unchanged`";
-    MakeAtOnce, "make-at-once",
-        "make it once when two ask at a time";
-    InterruptedMake, "interrupted-make",
-        "find what an interrupted call left, and complete it";
+        "fail with `Unsupported` for a resource kind that is not in its capabilities";
+    CreateOnce, "create-once",
+        "create a resource only once: a repeated `ensure` returns `Unchanged`";
+    ConcurrentCreate, "concurrent-create",
+        "create a resource only once when two callers ensure it concurrently";
+    InterruptedCreate, "interrupted-create",
+        "complete an interrupted call when it is repeated";
     InterruptedRemove, "interrupted-remove",
-        "find what an interrupted call left, and complete it";
-    ChangeKeeps, "change-keeps",
-        "answer `Changed` and keep the machine when only its spec differs";
-    BootDataOnce, "boot-data-once",
-        "read boot data when a machine is created, and never again";
+        "complete an interrupted call when it is repeated";
+    UpdateInPlace, "update-in-place",
+        "update a machine in place and return `Changed` when only its spec differs";
+    UserDataOnce, "user-data-once",
+        "read user data only when it creates a machine";
     RemoveAbsent, "remove-absent",
-        "succeed in removing what does not exist: `Absent`";
-    RemoveWhole, "remove-whole",
-        "leave nothing of a removed resource behind, and all else alone";
-    NotOurs, "not-ours",
-        "prove ownership before it touches anything; what is another's, or cannot be told, is `NotOurs`";
+        "return `Absent` when asked to remove a resource that does not exist";
+    RemoveCompletely, "remove-completely",
+        "remove every part of a resource, and nothing else";
+    NotOwned, "not-owned",
+        "verify ownership before it changes a resource, and fail with `NotOwned` if the owner is another \
+         cluster or unknown";
     Labels, "labels",
-        "go by labels, not by names, order or a private list alone";
-    Blind, "blind",
-        "tell unseen from absent: what cannot be looked at is `Blind`, or there and not ready";
+        "identify resources by their labels, not only by name, order or private state";
+    Unobserved, "unobserved",
+        "report a resource that it cannot observe as unobserved or not ready, never as absent";
     NotAbsent, "not-absent",
-        "not answer `Absent` for what it could not look at";
-    Classes, "classes",
-        "classify each failure by what it means to the caller";
+        "never return `Absent` for a resource that it could not observe";
+    FailureClasses, "failure-classes",
+        "classify each failure by what the caller should do about it";
     NotReady, "not-ready",
-        "refuse with `NotReady` what must wait for something else";
-    PowerAgain, "power-again",
-        "switch a machine on again that is off, when it is ensured";
+        "fail with `NotReady` when a call must wait for another resource";
+    EnsurePowersOn, "ensure-powers-on",
+        "power on a stopped machine when the machine is ensured";
     PowerSet, "power-set",
-        "be where it was put when power is set, and call being there already a success";
-    Discreet, "discreet",
-        "keep boot data out of its answers, its failures and its log";
+        "reach the requested power state, and succeed if the machine is already in it";
+    NoUserDataLeak, "no-user-data-leak",
+        "keep user data out of its responses, failures and log";
 }
 
 impl Serialize for Check {

@@ -4,39 +4,44 @@ use castrum_model::names::{ResourceKind, Role};
 use castrum_model::network::{Port, Protocol};
 use castrum_model::resource::Size;
 
-use super::{Miss, Opened, Suite, skipped};
+use super::{CheckError, ProviderInstance, Suite, skipped};
 use crate::{
-    Attachments, Exit, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec, MachineSpec,
-    NetworkSpec, ResourceSpec, SubnetSpec, VolumeSpec, Wanted, Zone,
+    Attachments, Egress, EnsureRequest, FirewallRule, FirewallSpec, ImageSpec, KeySpec, LoadBalancerSpec,
+    MachineSpec, NetworkSpec, ResourceSpec, SubnetSpec, TrafficSource, VolumeSpec,
 };
 
-/// The memory of a machine, and that of a larger one.
+/// The memory of a normal and of a large machine, in MiB.
 const MEMORY: [u64; 2] = [512, 1024];
 const RELEASE: &str = "debian-12";
 const NETWORK: &str = "nodes";
 const PORT: Port = Port { number: 7443, protocol: Protocol::Tcp };
-/// Of a key that was thrown away.
+/// The private key was discarded.
 const PUBLIC_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAICTDjY7u8MD+OUft4gjibMmsxDFBHmX+lIrOcvu8of9v castrum-check";
 
-/// One of each kind but machines, in the order in which they are made.
+/// One resource of each kind except machines, in creation order.
 pub(super) fn one_of_each(zone: &str) -> Vec<(&'static str, ResourceSpec)> {
     let (network, zone) = (NETWORK.to_owned(), zone.to_owned());
     let subnet = |exit, gateway: Option<&str>| {
         let gateway = gateway.map(str::to_owned);
-        ResourceSpec::Subnet(SubnetSpec { network: network.clone(), zone: zone.clone(), exit, gateway })
+        ResourceSpec::Subnet(SubnetSpec {
+            network: network.clone(),
+            zone: zone.clone(),
+            egress: exit,
+            gateway,
+        })
     };
     let rules = vec![
-        FirewallRule { port: PORT, from: Zone::Own },
-        FirewallRule { port: Port { number: 22, ..PORT }, from: Zone::Admin },
+        FirewallRule { port: PORT, from: TrafficSource::SameFirewall },
+        FirewallRule { port: Port { number: 22, ..PORT }, from: TrafficSource::Admin },
     ];
     vec![
         (RELEASE, ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned() })),
         (NETWORK, ResourceSpec::Network(NetworkSpec { nodes: 8, cidr: None })),
         ("gateway", ResourceSpec::Address),
         ("machine", ResourceSpec::Address),
-        ("public", subnet(Exit::Direct, Some("gateway"))),
-        ("private", subnet(Exit::Through("public".to_owned()), None)),
+        ("public", subnet(Egress::Direct, Some("gateway"))),
+        ("private", subnet(Egress::Nat("public".to_owned()), None)),
         ("nodes", ResourceSpec::Firewall(FirewallSpec { network: network.clone(), rules })),
         ("access", ResourceSpec::Key(KeySpec { public_key: PUBLIC_KEY.to_owned() })),
         ("spread", ResourceSpec::Placement),
@@ -55,42 +60,48 @@ pub(super) fn one_of_each(zone: &str) -> Vec<(&'static str, ResourceSpec)> {
 
 impl Suite<'_> {
     fn zone(&self) -> &str {
-        self.ground.zones.first().map_or("a", String::as_str)
+        self.config.zones.first().map_or("a", String::as_str)
     }
 
-    /// What machines stand on, where the place has it.
-    pub(super) fn base(&self, opened: &Opened) -> Vec<Wanted> {
-        let kinds = opened.provider.abilities().kinds;
-        let wanted = one_of_each(self.zone()).into_iter().filter(|(_, spec)| kinds.contains(&spec.kind()));
-        wanted.map(|(name, spec)| self.wanted(name, spec)).collect()
+    /// The supported resources that machines depend on.
+    pub(super) fn dependencies(&self, instance: &ProviderInstance) -> Vec<EnsureRequest> {
+        let kinds = instance.provider.capabilities().kinds;
+        let request = one_of_each(self.zone()).into_iter().filter(|(_, spec)| kinds.contains(&spec.kind()));
+        request.map(|(name, spec)| self.request(name, spec)).collect()
     }
 
-    /// The `number`-th machine, larger if `large`; the first one has a volume and an address of its own.
-    pub(super) fn machine(&self, opened: &Opened, number: usize, large: bool) -> Result<Wanted, Miss> {
-        let abilities = opened.provider.abilities();
-        if !abilities.kinds.contains(&ResourceKind::Machine) {
-            return Err(skipped("it makes no machines"));
+    /// The request for machine `number`, with more memory if `large`. Only the first machine has a volume and
+    /// a static address.
+    pub(super) fn machine(
+        &self,
+        instance: &ProviderInstance,
+        number: usize,
+        large: bool,
+    ) -> Result<EnsureRequest, CheckError> {
+        let capabilities = instance.provider.capabilities();
+        if !capabilities.kinds.contains(&ResourceKind::Machine) {
+            return Err(skipped("the provider does not create machines"));
         }
-        let Some((node, existing)) = self.ground.nodes.get(number) else {
-            return Err(skipped(format!("it needs {} machines", number + 1)));
+        let Some((node, existing)) = self.config.nodes.get(number) else {
+            return Err(skipped(format!("the check needs {} machines", number + 1)));
         };
-        let attached = attachments(&abilities.kinds, number == 0);
-        let own_image = abilities.kinds.contains(&ResourceKind::Image).then(|| RELEASE.to_owned());
+        let attached = attachments(&capabilities.kinds, number == 0);
+        let own_image = capabilities.kinds.contains(&ResourceKind::Image).then(|| RELEASE.to_owned());
         let spec = MachineSpec {
             node: node.clone(),
             role: Role::Agent,
             size: Size { cpus: 1, memory_mib: MEMORY[usize::from(large)], disk_gib: 4 },
             disks: Vec::new(),
             zone: attached.subnet.is_some().then(|| self.zone().to_owned()),
-            image: own_image.or_else(|| self.ground.image.clone()),
+            image: own_image.or_else(|| self.config.image.clone()),
             open_ports: Vec::new(),
             existing: existing.clone(),
             attached,
             settings: [].into(),
         };
-        let boot_data = abilities.boot_data.then(|| self.boot_data("first"));
-        let wanted = self.wanted(node.as_str(), ResourceSpec::Machine(Box::new(spec)));
-        Ok(Wanted { boot_data, ..wanted })
+        let user_data = capabilities.user_data.then(|| self.user_data("first"));
+        let request = self.request(node.as_str(), ResourceSpec::Machine(Box::new(spec)));
+        Ok(EnsureRequest { user_data, ..request })
     }
 }
 

@@ -5,106 +5,118 @@ use std::time::Duration;
 use castrum_model::names::ResourceKind;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Checked, Miss, Opened, Suite, failed, must, skipped};
-use crate::{Change, Removed, ResourceSeen, Wanted};
+use super::{CheckError, CheckOutcome, ProviderInstance, Suite, failed, require, skipped};
+use crate::{Change, EnsureRequest, ObservedResource, RemoveOutcome};
 
-/// After which part of the usual time a call is interrupted, in percent.
-const MOMENTS: [u32; 6] = [0, 10, 30, 60, 90, 100];
+/// The points at which a call is interrupted, in percent of its normal duration.
+const INTERRUPT_PERCENTAGES: [u32; 6] = [0, 10, 30, 60, 90, 100];
 
-fn incarnation(seen: &ResourceSeen) -> Option<&str> {
-    seen.machine.as_ref().map(|machine| machine.incarnation.as_str())
+fn incarnation(observed: &ObservedResource) -> Option<&str> {
+    observed.machine.as_ref().map(|machine| machine.incarnation.as_str())
 }
 
 impl Suite<'_> {
-    /// Everything that the place makes, in the order in which it is made.
-    fn everything(&self, opened: &Opened) -> Vec<Wanted> {
-        self.base(opened).into_iter().chain(self.machine(opened, 0, false)).collect()
+    /// One request for each supported resource kind, in creation order.
+    fn all_requests(&self, instance: &ProviderInstance) -> Vec<EnsureRequest> {
+        self.dependencies(instance).into_iter().chain(self.machine(instance, 0, false)).collect()
     }
 
-    pub(super) async fn make_once(&self) -> Checked {
-        let opened = self.open().await?;
-        let all = self.everything(&opened);
-        must(!all.is_empty(), || "it makes nothing at all".to_owned())?;
-        for wanted in &all {
-            let made = self.must_ensure(&opened, 0, wanted).await?;
-            must(made.change == Change::Created, || {
-                format!("`{}` is new, and `ensure` answers {:?}", wanted.path, made.change)
+    pub(super) async fn create_once(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let all = self.all_requests(&instance);
+        require(!all.is_empty(), || "the provider supports no resource kinds".to_owned())?;
+        for request in &all {
+            let created = self.must_ensure(&instance, 0, request).await?;
+            require(created.change == Change::Created, || {
+                format!("`{}` is new, but `ensure` returned {:?}", request.path, created.change)
             })?;
-            must(made.seen.ready, || format!("`{}` was made, and is not ready", wanted.path))?;
-            self.must_be_unchanged(&opened, wanted, &made.seen.id).await?;
+            require(created.resource.ready, || format!("`{}` was created but is not ready", request.path))?;
+            self.must_be_unchanged(&instance, request, &created.resource.id).await?;
         }
-        let seen = self.look_all(&opened).await?;
-        must(seen.len() == all.len(), || format!("{} were made, and a look finds {}", all.len(), seen.len()))
+        let observed = self.observe_all(&instance).await?;
+        require(observed.len() == all.len(), || {
+            format!("{} resources were created, but `observe` returned {}", all.len(), observed.len())
+        })
     }
 
-    pub(super) async fn make_at_once(&self) -> Checked {
+    pub(super) async fn concurrent_create(&self) -> CheckOutcome {
         let (one, two) = (self.open().await?, self.open().await?);
-        let Some(wanted) = self.everything(&one).pop() else { return Err(skipped("it makes nothing")) };
-        for base in self.base(&one) {
-            self.must_ensure(&one, 0, &base).await?;
+        let Some(request) = self.all_requests(&one).pop() else {
+            return Err(skipped("the provider supports no resource kinds"));
+        };
+        for dependency in self.dependencies(&one) {
+            self.must_ensure(&one, 0, &dependency).await?;
         }
-        self.must_remove(&one, &wanted.path).await?;
+        self.must_remove(&one, &request.path).await?;
         let (first, second) =
-            tokio::join!(self.must_ensure(&one, 0, &wanted), self.must_ensure(&two, 0, &wanted));
+            tokio::join!(self.must_ensure(&one, 0, &request), self.must_ensure(&two, 0, &request));
         let (first, second) = (first?, second?);
-        must(first.seen.id == second.seen.id, || {
-            format!("two asked at a time, and got {} and {}", first.seen.id, second.seen.id)
+        require(first.resource.id == second.resource.id, || {
+            format!(
+                "two concurrent `ensure` calls returned different resources: {} and {}",
+                first.resource.id, second.resource.id
+            )
         })?;
-        self.must_remove(&one, &wanted.path).await?;
-        self.must_be_gone(&two, &wanted.path).await
+        self.must_remove(&one, &request.path).await?;
+        self.must_be_gone(&two, &request.path).await
     }
 
-    pub(super) async fn interrupted_make(&self) -> Checked {
-        let opened = self.open().await?;
-        let wanted = self.machine(&opened, 0, false)?;
-        for base in self.base(&opened) {
-            self.must_ensure(&opened, 0, &base).await?;
+    pub(super) async fn interrupted_create(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let request = self.machine(&instance, 0, false)?;
+        for dependency in self.dependencies(&instance) {
+            self.must_ensure(&instance, 0, &dependency).await?;
         }
-        let began = Instant::now();
-        self.must_ensure(&opened, 0, &wanted).await?;
-        let usual = began.elapsed();
-        self.must_remove(&opened, &wanted.path).await?;
-        for moment in MOMENTS {
-            self.interrupt(&opened, opened.provider.ensure(&wanted), usual * moment / 100).await.map_err(
-                |text| failed(format!("killed while making, after {moment} % of its time: {text}")),
-            )?;
-            let at = |miss| after("making", moment, miss);
-            let made = self.must_ensure(&opened, 0, &wanted).await.map_err(at)?;
-            must(made.seen.ready, || format!("killed after {moment} % of making: it is not completed"))?;
-            self.must_be_unchanged(&opened, &wanted, &made.seen.id).await.map_err(at)?;
-            // A second one under the same label would come to light now.
-            self.must_remove(&opened, &wanted.path).await.map_err(at)?;
-            self.must_be_gone(&opened, &wanted.path).await.map_err(at)?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn interrupted_remove(&self) -> Checked {
-        let opened = self.open().await?;
-        let (wanted, _) = self.made_machine(&opened).await?;
-        let began = Instant::now();
-        self.must_remove(&opened, &wanted.path).await?;
-        let usual = began.elapsed();
-        for moment in MOMENTS {
-            let at = |miss| after("removing", moment, miss);
-            self.must_ensure(&opened, 0, &wanted).await.map_err(at)?;
-            self.interrupt(&opened, opened.provider.remove(&wanted.path), usual * moment / 100)
+        let started = Instant::now();
+        self.must_ensure(&instance, 0, &request).await?;
+        let usual = started.elapsed();
+        self.must_remove(&instance, &request.path).await?;
+        for percent in INTERRUPT_PERCENTAGES {
+            self.interrupt(&instance, instance.provider.ensure(&request), usual * percent / 100)
                 .await
-                .map_err(|text| failed(format!("killed after {moment} % of removing: {text}")))?;
-            self.must_remove(&opened, &wanted.path).await.map_err(at)?;
-            self.must_be_gone(&opened, &wanted.path).await.map_err(at)?;
+                .map_err(|text| failed(format!("killed at {percent} % of a create: {text}")))?;
+            let at = |error| with_interruption("a create", percent, error);
+            let created = self.must_ensure(&instance, 0, &request).await.map_err(at)?;
+            require(created.resource.ready, || {
+                format!(
+                    "killed at {percent} % of a create: the resource is not ready after a repeated `ensure`"
+                )
+            })?;
+            self.must_be_unchanged(&instance, &request, &created.resource.id).await.map_err(at)?;
+            // A duplicate with the same label would survive this removal.
+            self.must_remove(&instance, &request.path).await.map_err(at)?;
+            self.must_be_gone(&instance, &request.path).await.map_err(at)?;
         }
         Ok(())
     }
 
-    /// Lets a call run for a time, and ends the provider's process then, or the call where there is none.
+    pub(super) async fn interrupted_remove(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let (request, _) = self.create_machine(&instance).await?;
+        let started = Instant::now();
+        self.must_remove(&instance, &request.path).await?;
+        let usual = started.elapsed();
+        for percent in INTERRUPT_PERCENTAGES {
+            let at = |error| with_interruption("a removal", percent, error);
+            self.must_ensure(&instance, 0, &request).await.map_err(at)?;
+            self.interrupt(&instance, instance.provider.remove(&request.path), usual * percent / 100)
+                .await
+                .map_err(|text| failed(format!("killed at {percent} % of a removal: {text}")))?;
+            self.must_remove(&instance, &request.path).await.map_err(at)?;
+            self.must_be_gone(&instance, &request.path).await.map_err(at)?;
+        }
+        Ok(())
+    }
+
+    /// Runs `call` for the given time, then kills the provider's process, or drops the call if the provider
+    /// runs in-process.
     async fn interrupt<T: std::fmt::Debug>(
         &self,
-        opened: &Opened,
+        instance: &ProviderInstance,
         call: impl Future<Output = Result<T, crate::Failure>>,
         after: Duration,
     ) -> Result<(), String> {
-        let Some(process) = &opened.process else {
+        let Some(process) = &instance.process else {
             let _ = timeout(after, call).await;
             return Ok(());
         };
@@ -112,87 +124,94 @@ impl Suite<'_> {
             sleep(after).await;
             process.kill_process().await;
         };
-        let (answer, ()) = tokio::join!(call, killed);
-        match self.hear(opened, answer) {
+        let (result, ()) = tokio::join!(call, killed);
+        match self.record(instance, result) {
             Err(failure) if !failure.class.is_retryable() => {
-                Err(format!("the call may not be repeated: {failure}"))
+                Err(format!("the interrupted call failed with a non-retryable error: {failure}"))
             }
             _ => Ok(()),
         }
     }
 
-    pub(super) async fn change_keeps(&self) -> Checked {
-        let opened = self.open().await?;
-        let (_, before) = self.made_machine(&opened).await?;
-        let larger = self.machine(&opened, 0, true)?;
-        let changed = self.must_ensure(&opened, 0, &larger).await?;
-        must(changed.change == Change::Changed, || {
-            format!("its memory differs, and `ensure` answers {:?}", changed.change)
+    pub(super) async fn update_in_place(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let (_, before) = self.create_machine(&instance).await?;
+        let larger = self.machine(&instance, 0, true)?;
+        let changed = self.must_ensure(&instance, 0, &larger).await?;
+        require(changed.change == Change::Changed, || {
+            format!("the machine's memory changed, but `ensure` returned {:?}", changed.change)
         })?;
-        must(incarnation(&changed.seen) == incarnation(&before), || {
-            "its memory differs, and another machine took its place".to_owned()
+        require(incarnation(&changed.resource) == incarnation(&before), || {
+            "changing the machine's memory replaced the machine".to_owned()
         })?;
-        let told = changed.seen.spec.as_ref();
-        must(told.is_none_or(|spec| *spec == larger.spec.digest()), || {
-            "it was changed, and its `spec` tells something else".to_owned()
+        let reported = changed.resource.spec.as_ref();
+        require(reported.is_none_or(|spec| *spec == larger.spec.digest()), || {
+            "the machine was updated, but its reported `spec` does not match the request".to_owned()
         })?;
-        self.must_be_unchanged(&opened, &larger, &changed.seen.id).await
+        self.must_be_unchanged(&instance, &larger, &changed.resource.id).await
     }
 
-    pub(super) async fn boot_data_once(&self) -> Checked {
-        let opened = self.open().await?;
-        if !opened.provider.abilities().boot_data {
-            return Err(skipped("its machines read no boot data"));
+    pub(super) async fn user_data_once(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        if !instance.provider.capabilities().user_data {
+            return Err(skipped("the provider does not support user data"));
         }
-        let (wanted, before) = self.made_machine(&opened).await?;
-        for boot_data in [Some(self.boot_data("second")), None] {
-            let again = Wanted { boot_data, ..wanted.clone() };
-            self.must_be_unchanged(&opened, &again, &before.id).await?;
+        let (request, before) = self.create_machine(&instance).await?;
+        for user_data in [Some(self.user_data("second")), None] {
+            let again = EnsureRequest { user_data, ..request.clone() };
+            self.must_be_unchanged(&instance, &again, &before.id).await?;
         }
         Ok(())
     }
 
-    pub(super) async fn remove_absent(&self) -> Checked {
-        let opened = self.open().await?;
-        let Some(wanted) = self.everything(&opened).pop() else { return Err(skipped("it makes nothing")) };
+    pub(super) async fn remove_absent(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let Some(request) = self.all_requests(&instance).pop() else {
+            return Err(skipped("the provider supports no resource kinds"));
+        };
         let absent = |removed| {
-            must(removed == Removed::Absent, || {
-                format!("nothing was there, and `remove` answers {removed:?}")
+            require(removed == RemoveOutcome::Absent, || {
+                format!("the resource did not exist, but `remove` returned {removed:?}")
             })
         };
-        absent(self.must_remove(&opened, &wanted.path).await?)?;
-        let never = self.path(wanted.path.kind, "never-made");
-        absent(self.must_remove(&opened, &never).await?)?;
-        self.make(&opened, &wanted).await?;
-        let removed = self.must_remove(&opened, &wanted.path).await?;
-        must(removed == Removed::Removed, || format!("it was there, and `remove` answers {removed:?}"))?;
-        absent(self.must_remove(&opened, &wanted.path).await?)
+        absent(self.must_remove(&instance, &request.path).await?)?;
+        let never = self.path(request.path.kind, "never-made");
+        absent(self.must_remove(&instance, &never).await?)?;
+        self.create(&instance, &request).await?;
+        let removed = self.must_remove(&instance, &request.path).await?;
+        require(removed == RemoveOutcome::Removed, || {
+            format!("the resource existed, but `remove` returned {removed:?}")
+        })?;
+        absent(self.must_remove(&instance, &request.path).await?)
     }
 
-    pub(super) async fn not_ready(&self) -> Checked {
-        let opened = self.open().await?;
-        let Some(network) = self.base(&opened).into_iter().find(|w| w.path.kind == ResourceKind::Network)
+    pub(super) async fn not_ready(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let Some(network) =
+            self.dependencies(&instance).into_iter().find(|w| w.path.kind == ResourceKind::Network)
         else {
-            return Err(skipped("it makes no networks"));
+            return Err(skipped("the provider does not create networks"));
         };
-        let (machine, _) = self.made_machine(&opened).await?;
-        match self.hear(&opened, opened.provider.remove(&network.path).await) {
+        let (machine, _) = self.create_machine(&instance).await?;
+        match self.record(&instance, instance.provider.remove(&network.path).await) {
             Err(failure) if failure.class == crate::FailureClass::NotReady => {}
             other => {
-                return Err(failed(format!("a machine is in the network, and `remove` answers {other:?}")));
+                return Err(failed(format!(
+                    "the network still has a machine, but `remove` returned {other:?}"
+                )));
             }
         }
-        self.must_remove(&opened, &machine.path).await?;
+        self.must_remove(&instance, &machine.path).await?;
         let others = self.remove_all(|path| path.kind != ResourceKind::Network).await;
         others.map_err(failed)?;
-        self.must_remove(&opened, &network.path).await.map(drop)
+        self.must_remove(&instance, &network.path).await.map(drop)
     }
 }
 
-/// The same with the moment in it.
-fn after(what: &str, moment: u32, miss: Miss) -> Miss {
-    match miss {
-        Miss::Failed(text) => failed(format!("killed after {moment} % of {what}: {text}")),
-        skipped @ Miss::Skipped(_) => skipped,
+/// Prefixes a failure with the point at which the call was interrupted.
+fn with_interruption(operation: &str, percent: u32, error: CheckError) -> CheckError {
+    match error {
+        CheckError::Failed(text) => failed(format!("killed at {percent} % of {operation}: {text}")),
+        skipped @ CheckError::Skipped(_) => skipped,
     }
 }

@@ -1,74 +1,80 @@
-//! Checks of power control: told as it is, where it was put, and on again when wanted.
+//! Checks that power control matches the declared capabilities and reaches the requested state.
 
 use castrum_model::names::{ResourceKind, ResourcePath};
 
-use super::{Checked, Miss, Suite, failed, must, skipped};
-use crate::{Change, Failure, FailureClass, Power, PowerState, Provider};
+use super::{CheckError, CheckOutcome, Suite, failed, require, skipped};
+use crate::{Change, Failure, FailureClass, PowerControl, PowerState, Provider};
 
-fn done<T>(what: &str, answer: Result<T, Failure>) -> Result<T, Miss> {
-    answer.map_err(|failure| failed(format!("{what} fails: {failure}")))
+fn require_ok<T>(action: &str, result: Result<T, Failure>) -> Result<T, CheckError> {
+    result.map_err(|failure| failed(format!("{action} failed: {failure}")))
 }
 
-fn control(provider: &dyn Provider) -> Result<&dyn Power, Miss> {
-    provider.power().ok_or_else(|| skipped("it has no power control"))
+fn power_control(provider: &dyn Provider) -> Result<&dyn PowerControl, CheckError> {
+    provider.power().ok_or_else(|| skipped("the provider has no power control"))
 }
 
-async fn must_be(power: &dyn Power, machine: &ResourcePath, wanted: PowerState) -> Checked {
-    let state = done("asking for the power state", power.state(machine).await)?;
-    must(state == wanted, || format!("put to {wanted:?}, and it is {state:?}"))
+async fn require_state(
+    power: &dyn PowerControl,
+    machine: &ResourcePath,
+    desired: PowerState,
+) -> CheckOutcome {
+    let state = require_ok("reading the power state", power.state(machine).await)?;
+    require(state == desired, || format!("expected power state {desired:?}, found {state:?}"))
 }
 
 impl Suite<'_> {
-    pub(super) async fn power_told(&self) -> Checked {
-        let opened = self.open().await?;
-        let abilities = opened.provider.abilities();
-        must(abilities.power == opened.provider.power().is_some(), || {
-            format!("`abilities` says {} of power, and `power` says otherwise", abilities.power)
+    pub(super) async fn power_capability(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let capabilities = instance.provider.capabilities();
+        require(capabilities.power == instance.provider.power().is_some(), || {
+            format!("the `power` capability is {}, but `Provider::power` disagrees", capabilities.power)
         })?;
-        must(opened.provider.abilities() == abilities, || {
-            "its abilities change from call to call".to_owned()
+        require(instance.provider.capabilities() == capabilities, || {
+            "the capabilities differ between calls".to_owned()
         })?;
-        must(self.open().await?.provider.abilities() == abilities, || {
-            "its abilities change from one to the next".to_owned()
+        require(self.open().await?.provider.capabilities() == capabilities, || {
+            "the capabilities differ between provider instances".to_owned()
         })?;
-        let Some(power) = opened.provider.power() else { return Ok(()) };
+        let Some(power) = instance.provider.power() else { return Ok(()) };
         let never = self.path(ResourceKind::Machine, "never-made");
-        match self.hear(&opened, power.state(&never).await) {
-            Err(failure) if failure.class == FailureClass::Unsupported => {
-                Err(failed(format!("`abilities` tells of power, and it is refused: {failure}")))
-            }
+        match self.record(&instance, power.state(&never).await) {
+            Err(failure) if failure.class == FailureClass::Unsupported => Err(failed(format!(
+                "the capabilities include power control, but the call is unsupported: {failure}"
+            ))),
             _ => Ok(()),
         }
     }
 
-    pub(super) async fn power_again(&self) -> Checked {
-        let opened = self.open().await?;
-        let power = control(&*opened.provider)?;
-        let (wanted, before) = self.made_machine(&opened).await?;
-        done("switching off", power.set(&wanted.path, PowerState::Off).await)?;
-        let again = self.must_ensure(&opened, 0, &wanted).await?;
-        must(again.change == Change::Changed, || {
-            format!("it was off, and `ensure` answers {:?}", again.change)
+    pub(super) async fn ensure_powers_on(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let power = power_control(&*instance.provider)?;
+        let (request, before) = self.create_machine(&instance).await?;
+        require_ok("powering off", power.set(&request.path, PowerState::Off).await)?;
+        let again = self.must_ensure(&instance, 0, &request).await?;
+        require(again.change == Change::Changed, || {
+            format!("the machine was off, but `ensure` returned {:?}", again.change)
         })?;
-        must(again.seen.id == before.id, || "it was off, and another machine took its place".to_owned())?;
-        must_be(power, &wanted.path, PowerState::On).await
+        require(again.resource.id == before.id, || {
+            "`ensure` replaced a stopped machine instead of starting it".to_owned()
+        })?;
+        require_state(power, &request.path, PowerState::On).await
     }
 
-    pub(super) async fn power_set(&self) -> Checked {
-        let opened = self.open().await?;
-        let power = control(&*opened.provider)?;
-        let (machine, before) = self.made_machine(&opened).await?;
+    pub(super) async fn power_set(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let power = power_control(&*instance.provider)?;
+        let (machine, before) = self.create_machine(&instance).await?;
         let path = &machine.path;
-        must_be(power, path, PowerState::On).await?;
-        for wanted in [PowerState::On, PowerState::Off, PowerState::Off, PowerState::On] {
-            done(&format!("setting {wanted:?}"), power.set(path, wanted).await)?;
-            must_be(power, path, wanted).await?;
+        require_state(power, path, PowerState::On).await?;
+        for desired in [PowerState::On, PowerState::Off, PowerState::Off, PowerState::On] {
+            require_ok(&format!("setting the power state to {desired:?}"), power.set(path, desired).await)?;
+            require_state(power, path, desired).await?;
         }
-        done("killing", power.kill(path).await)?;
-        must_be(power, path, PowerState::Off).await?;
-        let seen = self.look(&opened, path).await?;
-        must(seen.as_ref().is_some_and(|seen| seen.id == before.id), || {
-            format!("it is off, and a look says {seen:?}")
+        require_ok("forcing power off", power.kill(path).await)?;
+        require_state(power, path, PowerState::Off).await?;
+        let observed = self.observe(&instance, path).await?;
+        require(observed.as_ref().is_some_and(|observed| observed.id == before.id), || {
+            format!("the machine is only powered off, but `observe` returned {observed:?}")
         })
     }
 }

@@ -1,4 +1,4 @@
-//! What the checks share: the providers under test, what they are asked for, and what was made and has to go again.
+//! Runs the checks, and provides their shared helpers for calling the provider and cleaning up.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -8,23 +8,28 @@ use std::time::Duration;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Candidate, Check, Checked, Ground, Miss, Opened, Outcome, Verdict, failed, must};
-use crate::client::redact::HIDDEN;
-use crate::{BootData, Change, Ensured, Failure, Removed, ResourceSeen, ResourceSpec, Wanted};
+use super::{
+    Check, CheckError, CheckOutcome, CheckReport, ProviderFactory, ProviderInstance, SuiteConfig, Verdict,
+    failed, require,
+};
+use crate::client::redact::REDACTED;
+use crate::{
+    Change, EnsureRequest, EnsureResponse, Failure, ObservedResource, RemoveOutcome, ResourceSpec, UserData,
+};
 
-/// Between two calls where the first asked to come again.
-const AGAIN: Duration = Duration::from_millis(200);
+/// The minimum delay before a retry.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// One provider being held to the contract.
+/// One run of the conformance suite against one provider.
 pub struct Suite<'a> {
-    pub(super) candidate: &'a dyn Candidate,
-    pub(super) ground: &'a Ground,
-    /// What may have been made, by cluster, and is to be removed in the end.
-    made: Mutex<BTreeSet<(usize, ResourcePath)>>,
-    /// Everything that was answered, to look for boot data in.
-    heard: Mutex<Vec<String>>,
-    /// Whether a provider's process said boot data anywhere.
-    told: Mutex<bool>,
+    pub(super) factory: &'a dyn ProviderFactory,
+    pub(super) config: &'a SuiteConfig,
+    /// Resources that may exist and need cleanup, with the index of their cluster.
+    created: Mutex<BTreeSet<(usize, ResourcePath)>>,
+    /// Every response so far, searched later for leaked user data.
+    responses: Mutex<Vec<String>>,
+    /// Whether a provider process has leaked user data.
+    leaked: Mutex<bool>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -32,38 +37,44 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl<'a> Suite<'a> {
-    /// Gets ready; asks nobody yet.
-    pub fn new(candidate: &'a dyn Candidate, ground: &'a Ground) -> Self {
-        Self { candidate, ground, made: Mutex::default(), heard: Mutex::default(), told: Mutex::default() }
+    /// Creates the suite without calling the provider.
+    pub fn new(factory: &'a dyn ProviderFactory, config: &'a SuiteConfig) -> Self {
+        Self {
+            factory,
+            config,
+            created: Mutex::default(),
+            responses: Mutex::default(),
+            leaked: Mutex::default(),
+        }
     }
 
-    /// Makes all checks, one after the other, and tells each. It can be dropped at any time; [`Suite::sweep`] comes after
-    /// it in any case.
-    pub async fn run(&self, tell: &mut (dyn FnMut(&Outcome) + Send)) -> Vec<Outcome> {
-        let mut outcomes: Vec<Outcome> = Vec::new();
+    /// Runs all checks in order and passes each result to `on_result`. The future may be dropped at any time.
+    /// Always call [`Suite::cleanup`] afterwards.
+    pub async fn run(&self, on_result: &mut (dyn FnMut(&CheckReport) + Send)) -> Vec<CheckReport> {
+        let mut outcomes: Vec<CheckReport> = Vec::new();
         let mut stop: Option<String> = None;
         for check in Check::ALL.iter().copied() {
-            let began = Instant::now();
+            let started = Instant::now();
             let verdict = match &stop {
                 Some(reason) => Verdict::Skipped(reason.clone()),
-                None => self.hold(check).await,
+                None => self.run_check(check).await,
             };
             if check == Check::Preflight && matches!(verdict, Verdict::Failed(_)) {
-                stop = Some("the place is not ready: see `preflight`".to_owned());
+                stop = Some("the `preflight` check failed".to_owned());
             }
-            let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let outcome = Outcome { check, verdict, took_ms };
-            tell(&outcome);
+            let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let outcome = CheckReport { check, verdict, duration_ms };
+            on_result(&outcome);
             outcomes.push(outcome);
         }
         outcomes
     }
 
-    async fn hold(&self, check: Check) -> Verdict {
-        let done = timeout(self.ground.patience, self.perform(check)).await;
-        let late = || Err(failed(format!("it is not done after {:?}", self.ground.patience)));
+    async fn run_check(&self, check: Check) -> Verdict {
+        let done = timeout(self.config.timeout, self.perform(check)).await;
+        let late = || Err(failed(format!("the check timed out after {:?}", self.config.timeout)));
         let mut verdict = Verdict::from(done.unwrap_or_else(|_| late()));
-        // Each check begins with none of the machines that the one before may have left.
+        // Remove leftover machines so that the next check starts without any.
         if let Err(left) = self.remove_all(|path| path.kind == ResourceKind::Machine).await
             && verdict == Verdict::Ok
         {
@@ -72,229 +83,263 @@ impl<'a> Suite<'a> {
         verdict
     }
 
-    async fn perform(&self, check: Check) -> Checked {
+    async fn perform(&self, check: Check) -> CheckOutcome {
         match check {
             Check::Preflight => self.preflight().await,
-            Check::PowerTold => self.power_told().await,
+            Check::PowerCapability => self.power_capability().await,
             Check::Unsupported => self.unsupported().await,
-            Check::MakeOnce => self.make_once().await,
-            Check::MakeAtOnce => self.make_at_once().await,
-            Check::InterruptedMake => self.interrupted_make().await,
+            Check::CreateOnce => self.create_once().await,
+            Check::ConcurrentCreate => self.concurrent_create().await,
+            Check::InterruptedCreate => self.interrupted_create().await,
             Check::InterruptedRemove => self.interrupted_remove().await,
-            Check::ChangeKeeps => self.change_keeps().await,
-            Check::BootDataOnce => self.boot_data_once().await,
+            Check::UpdateInPlace => self.update_in_place().await,
+            Check::UserDataOnce => self.user_data_once().await,
             Check::RemoveAbsent => self.remove_absent().await,
-            Check::RemoveWhole => self.remove_whole().await,
-            Check::NotOurs => self.not_ours().await,
+            Check::RemoveCompletely => self.remove_completely().await,
+            Check::NotOwned => self.not_owned().await,
             Check::Labels => self.labels().await,
-            Check::Blind => self.blind().await,
+            Check::Unobserved => self.unobserved().await,
             Check::NotAbsent => self.not_absent().await,
-            Check::Classes => self.classes().await,
+            Check::FailureClasses => self.failure_classes().await,
             Check::NotReady => self.not_ready().await,
-            Check::PowerAgain => self.power_again().await,
+            Check::EnsurePowersOn => self.ensure_powers_on().await,
             Check::PowerSet => self.power_set().await,
-            Check::Discreet => self.discreet(),
+            Check::NoUserDataLeak => self.no_user_data_leak(),
         }
     }
 
-    /// Removes everything that the checks may have left. What could not be removed is the error.
-    pub async fn sweep(&self) -> Result<(), String> {
+    /// Removes every resource that the checks may have left. The error lists those that could not be removed.
+    pub async fn cleanup(&self) -> Result<(), String> {
         self.remove_all(|_| true).await
     }
 
-    pub(super) async fn remove_all(&self, of: impl Fn(&ResourcePath) -> bool) -> Result<(), String> {
-        let mut left: Vec<_> = lock(&self.made).iter().filter(|(_, path)| of(path)).cloned().collect();
-        // Machines first, then what they stand on.
+    pub(super) async fn remove_all(&self, filter: impl Fn(&ResourcePath) -> bool) -> Result<(), String> {
+        let mut left: Vec<_> = lock(&self.created).iter().filter(|(_, path)| filter(path)).cloned().collect();
+        // Remove machines before the resources that they depend on.
         left.sort_by_key(|(_, path)| std::cmp::Reverse(path.kind));
-        let mut kept = Vec::new();
+        let mut errors = Vec::new();
         for (cluster, path) in left {
             let removed = async {
-                let opened = self.candidate.open(&self.ground.clusters[cluster]).await?;
-                self.remove(&opened, cluster, &path).await
+                let instance = self.factory.open(&self.config.clusters[cluster]).await?;
+                self.remove(&instance, cluster, &path).await
             };
-            match timeout(self.ground.patience, removed).await {
+            match timeout(self.config.timeout, removed).await {
                 Ok(Ok(_)) => {}
-                Ok(Err(failure)) => kept.push(format!("`{path}` is left over: {failure}")),
-                Err(_) => kept.push(format!("`{path}` is left over: removing it does not end")),
+                Ok(Err(failure)) => errors.push(format!("failed to clean up `{path}`: {failure}")),
+                Err(_) => errors.push(format!("failed to clean up `{path}`: the removal timed out")),
             }
         }
-        if kept.is_empty() { Ok(()) } else { Err(kept.join("; ")) }
+        if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
     }
 
     pub(super) fn cluster(&self, number: usize) -> &ClusterId {
-        &self.ground.clusters[number]
+        &self.config.clusters[number]
     }
 
-    pub(super) async fn open(&self) -> Result<Opened, Miss> {
+    pub(super) async fn open(&self) -> Result<ProviderInstance, CheckError> {
         self.open_for(0).await
     }
 
-    pub(super) async fn open_for(&self, cluster: usize) -> Result<Opened, Miss> {
-        let opened = self.candidate.open(self.cluster(cluster)).await;
-        opened.map_err(|failure| failed(format!("it cannot be opened: {failure}")))
+    pub(super) async fn open_for(&self, cluster: usize) -> Result<ProviderInstance, CheckError> {
+        let instance = self.factory.open(self.cluster(cluster)).await;
+        instance.map_err(|failure| failed(format!("failed to open the provider: {failure}")))
     }
 
     pub(super) fn path(&self, kind: ResourceKind, name: &str) -> ResourcePath {
-        ResourcePath { site: self.ground.site.clone(), kind, name: name.to_owned() }
+        ResourcePath { site: self.config.site.clone(), kind, name: name.to_owned() }
     }
 
-    pub(super) fn wanted(&self, name: &str, spec: ResourceSpec) -> Wanted {
-        Wanted { path: self.path(spec.kind(), name), spec, boot_data: None }
+    pub(super) fn request(&self, name: &str, spec: ResourceSpec) -> EnsureRequest {
+        EnsureRequest { path: self.path(spec.kind(), name), spec, user_data: None }
     }
 
-    fn secret(&self, of: &str) -> Digest {
-        Digest::of(format!("{} {of}", self.cluster(0)).as_bytes())
+    fn secret(&self, label: &str) -> Digest {
+        Digest::of(format!("{} {label}", self.cluster(0)).as_bytes())
     }
 
-    pub(super) fn boot_data(&self, of: &str) -> BootData {
-        let secret = self.secret(of);
-        BootData::new(format!(
+    pub(super) fn user_data(&self, label: &str) -> UserData {
+        let secret = self.secret(label);
+        UserData::new(format!(
             "#cloud-config\nwrite_files: [{{path: /var/lib/castrum-check, content: {secret}}}]\n"
         ))
     }
 
-    /// The first machine, made on what it stands on.
-    pub(super) async fn made_machine(&self, opened: &Opened) -> Result<(Wanted, ResourceSeen), Miss> {
-        let wanted = self.machine(opened, 0, false)?;
-        let made = self.make(opened, &wanted).await?;
-        Ok((wanted, made.seen))
+    /// Creates the first machine and its dependencies.
+    pub(super) async fn create_machine(
+        &self,
+        instance: &ProviderInstance,
+    ) -> Result<(EnsureRequest, ObservedResource), CheckError> {
+        let request = self.machine(instance, 0, false)?;
+        let created = self.create(instance, &request).await?;
+        Ok((request, created.resource))
     }
 
-    /// Makes a resource of the first cluster, on what it stands on; it must succeed.
-    pub(super) async fn make(&self, opened: &Opened, wanted: &Wanted) -> Result<Ensured, Miss> {
-        if wanted.path.kind == ResourceKind::Machine {
-            for base in self.base(opened) {
-                self.must_ensure(opened, 0, &base).await?;
+    /// Creates a resource in the first cluster, with its dependencies if it is a machine. An error fails the
+    /// check.
+    pub(super) async fn create(
+        &self,
+        instance: &ProviderInstance,
+        request: &EnsureRequest,
+    ) -> Result<EnsureResponse, CheckError> {
+        if request.path.kind == ResourceKind::Machine {
+            for dependency in self.dependencies(instance) {
+                self.must_ensure(instance, 0, &dependency).await?;
             }
         }
-        self.must_ensure(opened, 0, wanted).await
+        self.must_ensure(instance, 0, request).await
     }
 
     pub(super) async fn must_ensure(
         &self,
-        opened: &Opened,
+        instance: &ProviderInstance,
         cluster: usize,
-        wanted: &Wanted,
-    ) -> Result<Ensured, Miss> {
-        let ensured = self.ensure(opened, cluster, wanted).await;
+        request: &EnsureRequest,
+    ) -> Result<EnsureResponse, CheckError> {
+        let ensured = self.ensure(instance, cluster, request).await;
         let ensured =
-            ensured.map_err(|failure| failed(format!("`{}` cannot be made: {failure}", wanted.path)))?;
-        must(ensured.seen.path == wanted.path, || {
-            format!("`{}` came as `{}`", wanted.path, ensured.seen.path)
+            ensured.map_err(|failure| failed(format!("failed to ensure `{}`: {failure}", request.path)))?;
+        require(ensured.resource.path == request.path, || {
+            format!("`ensure` of `{}` returned resource `{}`", request.path, ensured.resource.path)
         })?;
         Ok(ensured)
     }
 
-    /// Makes a resource, as the one place that decides about trying again would.
+    /// Ensures a resource, retrying as the engine would.
     pub(super) async fn ensure(
         &self,
-        opened: &Opened,
+        instance: &ProviderInstance,
         cluster: usize,
-        wanted: &Wanted,
-    ) -> Result<Ensured, Failure> {
-        lock(&self.made).insert((cluster, wanted.path.clone()));
-        self.again(opened, || opened.provider.ensure(wanted)).await
+        request: &EnsureRequest,
+    ) -> Result<EnsureResponse, Failure> {
+        lock(&self.created).insert((cluster, request.path.clone()));
+        self.retry(instance, || instance.provider.ensure(request)).await
     }
 
-    pub(super) async fn must_remove(&self, opened: &Opened, path: &ResourcePath) -> Result<Removed, Miss> {
-        let removed = self.remove(opened, 0, path).await;
-        removed.map_err(|failure| failed(format!("`{path}` cannot be removed: {failure}")))
+    pub(super) async fn must_remove(
+        &self,
+        instance: &ProviderInstance,
+        path: &ResourcePath,
+    ) -> Result<RemoveOutcome, CheckError> {
+        let removed = self.remove(instance, 0, path).await;
+        removed.map_err(|failure| failed(format!("failed to remove `{path}`: {failure}")))
     }
 
     pub(super) async fn remove(
         &self,
-        opened: &Opened,
+        instance: &ProviderInstance,
         cluster: usize,
         path: &ResourcePath,
-    ) -> Result<Removed, Failure> {
-        let removed = self.again(opened, || opened.provider.remove(path)).await?;
-        lock(&self.made).remove(&(cluster, path.clone()));
+    ) -> Result<RemoveOutcome, Failure> {
+        let removed = self.retry(instance, || instance.provider.remove(path)).await?;
+        lock(&self.created).remove(&(cluster, path.clone()));
         Ok(removed)
     }
 
-    /// Calls until the answer is final, or patience ends with the check's.
-    async fn again<T: Debug, F: Future<Output = Result<T, Failure>>>(
+    /// Repeats `call` while it fails with a retryable error, for up to a quarter of the check timeout.
+    async fn retry<T: Debug, F: Future<Output = Result<T, Failure>>>(
         &self,
-        opened: &Opened,
+        instance: &ProviderInstance,
         call: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            let answer = self.hear(opened, call().await);
-            match &answer {
+            let response = self.record(instance, call().await);
+            match &response {
                 Err(failure)
-                    if failure.class.is_retryable() && began.elapsed() < self.ground.patience / 4 =>
+                    if failure.class.is_retryable() && started.elapsed() < self.config.timeout / 4 =>
                 {
-                    sleep(failure.retry_after_ms.map_or(AGAIN, Duration::from_millis).max(AGAIN)).await;
+                    sleep(failure.retry_after_ms.map_or(RETRY_DELAY, Duration::from_millis).max(RETRY_DELAY))
+                        .await;
                 }
-                _ => return answer,
+                _ => return response,
             }
         }
     }
 
-    /// Remembers an answer, to look for boot data in it later.
-    pub(super) fn hear<T: Debug>(&self, opened: &Opened, answer: T) -> T {
-        lock(&self.heard).push(format!("{answer:?}"));
-        if opened.process.as_ref().is_some_and(|process| process.told_boot_data()) {
-            *lock(&self.told) = true;
+    /// Records a response for the user data leak check.
+    pub(super) fn record<T: Debug>(&self, instance: &ProviderInstance, response: T) -> T {
+        lock(&self.responses).push(format!("{response:?}"));
+        if instance.process.as_ref().is_some_and(|process| process.leaked_user_data()) {
+            *lock(&self.leaked) = true;
         }
-        answer
+        response
     }
 
-    /// The resource as a look finds it; a look that is blind is made again.
-    pub(super) async fn look(
+    /// Observes one resource, retrying while the observation is incomplete.
+    pub(super) async fn observe(
         &self,
-        opened: &Opened,
+        instance: &ProviderInstance,
         path: &ResourcePath,
-    ) -> Result<Option<ResourceSeen>, Miss> {
-        let looked = self.look_all(opened).await?;
-        Ok(looked.into_iter().find(|seen| seen.path == *path))
+    ) -> Result<Option<ObservedResource>, CheckError> {
+        let resources = self.observe_all(instance).await?;
+        Ok(resources.into_iter().find(|observed| observed.path == *path))
     }
 
-    pub(super) async fn look_all(&self, opened: &Opened) -> Result<Vec<ResourceSeen>, Miss> {
-        // Until then a look may tell of the time before.
-        sleep(Duration::from_millis(opened.provider.abilities().stale_ms)).await;
-        let began = Instant::now();
+    pub(super) async fn observe_all(
+        &self,
+        instance: &ProviderInstance,
+    ) -> Result<Vec<ObservedResource>, CheckError> {
+        // Wait out the provider's eventual consistency window.
+        sleep(Duration::from_millis(instance.provider.capabilities().stale_ms)).await;
+        let started = Instant::now();
         loop {
-            let look = self.hear(opened, opened.provider.observe().await);
-            match look.blind.first() {
-                None => return Ok(look.seen.into_values().collect()),
-                Some(blind) if began.elapsed() > self.ground.patience / 4 => {
-                    return Err(failed(format!("it cannot look: {}", blind.reason)));
+            let observation = self.record(instance, instance.provider.observe().await);
+            match observation.unobserved.first() {
+                None => return Ok(observation.resources.into_values().collect()),
+                Some(unobserved) if started.elapsed() > self.config.timeout / 4 => {
+                    return Err(failed(format!("failed to observe the site: {}", unobserved.reason)));
                 }
-                Some(_) => sleep(AGAIN).await,
+                Some(_) => sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    pub(super) async fn must_be_gone(&self, opened: &Opened, path: &ResourcePath) -> Checked {
-        let seen = self.look(opened, path).await?;
-        must(seen.is_none(), || format!("`{path}` was removed, and is seen all the same: {seen:?}"))
+    pub(super) async fn must_be_gone(
+        &self,
+        instance: &ProviderInstance,
+        path: &ResourcePath,
+    ) -> CheckOutcome {
+        let observed = self.observe(instance, path).await?;
+        require(observed.is_none(), || format!("`{path}` is still observed after its removal: {observed:?}"))
     }
 
-    pub(super) async fn must_be_unchanged(&self, opened: &Opened, wanted: &Wanted, id: &str) -> Checked {
-        let found = self.must_ensure(opened, 0, wanted).await?;
-        must(found.change == Change::Unchanged, || {
-            format!("`{}` was as wanted, and `ensure` answers {:?}", wanted.path, found.change)
+    pub(super) async fn must_be_unchanged(
+        &self,
+        instance: &ProviderInstance,
+        request: &EnsureRequest,
+        id: &str,
+    ) -> CheckOutcome {
+        let found = self.must_ensure(instance, 0, request).await?;
+        require(found.change == Change::Unchanged, || {
+            format!(
+                "`{}` already matched the request, but `ensure` returned {:?}",
+                request.path, found.change
+            )
         })?;
-        must(found.seen.id == id, || format!("`{}` is {} now, and was {id}", wanted.path, found.seen.id))
+        require(found.resource.id == id, || {
+            format!("`{}` now has id {}, but had id {id}", request.path, found.resource.id)
+        })
     }
 
-    async fn preflight(&self) -> Checked {
-        let opened = self.open().await?;
-        let found = self.hear(&opened, opened.provider.preflight(&[]).await);
+    async fn preflight(&self) -> CheckOutcome {
+        let instance = self.open().await?;
+        let found = self.record(&instance, instance.provider.preflight(&[]).await);
         let Some(first) = found.first() else { return Ok(()) };
-        must(found.iter().all(|failure| failure.hint.is_some()), || format!("it names no remedy: {first}"))?;
+        require(found.iter().all(|failure| failure.hint.is_some()), || {
+            format!("a preflight failure has no hint: {first}")
+        })?;
         let hint = first.hint.as_deref().unwrap_or_default();
-        Err(failed(format!("the place is not ready: {first} (hint: {hint})")))
+        Err(failed(format!("the site is not ready: {first} (hint: {hint})")))
     }
 
-    fn discreet(&self) -> Checked {
+    fn no_user_data_leak(&self) -> CheckOutcome {
         let secrets = [self.secret("first"), self.secret("second")];
-        let told = |text: &String| {
-            text.contains(HIDDEN) || secrets.iter().any(|secret| text.contains(secret.as_str()))
+        let has_secret = |text: &String| {
+            text.contains(REDACTED) || secrets.iter().any(|secret| text.contains(secret.as_str()))
         };
-        must(!*lock(&self.told), || "its log or its failures repeat boot data".to_owned())?;
-        must(!lock(&self.heard).iter().any(told), || "its answers repeat boot data".to_owned())
+        require(!*lock(&self.leaked), || "the provider's log or failures contain user data".to_owned())?;
+        require(!lock(&self.responses).iter().any(has_secret), || {
+            "the provider's responses contain user data".to_owned()
+        })
     }
 }

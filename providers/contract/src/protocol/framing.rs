@@ -13,13 +13,14 @@ pub(crate) const LINE_LIMIT: usize = 16 * 1024 * 1024;
 pub(crate) enum LineError {
     #[error("a line is longer than {0} bytes")]
     TooLong(usize),
-    #[error("reading broke off")]
+    #[error("failed to read a line")]
     Read(#[from] io::Error),
 }
 
-/// Reads up to the next line feed; `None` at the end. A last line without a line feed counts as one.
+/// Reads up to the next line feed, or returns `None` at the end of the input. The last line needs no line
+/// feed.
 ///
-/// A call that is dropped keeps what it has read in `line`, and the next one goes on from there.
+/// Cancel-safe: a partial line stays in `line`, and the next call continues from there.
 pub(crate) async fn next_line(
     reader: &mut (impl AsyncBufRead + Unpin),
     line: &mut Vec<u8>,
@@ -43,8 +44,8 @@ pub(crate) async fn next_line(
     }
 }
 
-/// Writes lines as they come, until nobody sends or nobody takes them any more: whoever cannot be written to is found to
-/// have ended by whoever reads.
+/// Writes queued lines until the channel closes or a write fails. The reading side detects and reports a
+/// closed peer.
 pub(crate) async fn write_lines(mut writer: impl AsyncWrite + Unpin, mut lines: UnboundedReceiver<String>) {
     while let Some(line) = lines.recv().await {
         let written = writer.write_all(line.as_bytes()).await;
@@ -70,7 +71,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_are_whole_whatever_the_chunks() {
+    async fn lines_are_reassembled_across_chunks() {
         assert_eq!(
             all("one\n\nthree is long\nfour", 20).await.expect("lines"),
             ["one", "", "three is long", "four"]
@@ -79,8 +80,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_without_end_is_refused() {
+    async fn line_over_the_length_limit_is_rejected() {
         assert!(matches!(all("ok\n0123456789", 9).await, Err(LineError::TooLong(9))));
-        assert_eq!(all("012345678\n", 9).await.expect("just so").len(), 1);
+        assert_eq!(all("012345678\n", 9).await.expect("a line of exactly the limit").len(), 1);
     }
 }

@@ -1,4 +1,5 @@
-//! Processes that are no providers, or bad ones: each of them ends in a failure that says what happened, and none hangs.
+//! Tests faulty provider processes: each fault must produce a descriptive error, and none may hang the
+//! client.
 
 use std::fmt::Write as _;
 use std::fs::Permissions;
@@ -8,24 +9,24 @@ use std::time::{Duration, Instant};
 
 use castrum_model::names::ClusterId;
 use castrum_provider::{
-    BootData, Deadlines, Executable, Failure, FailureClass, NetworkSpec, ProcessProvider, Provider, Removed,
-    ResourceSpec, Wanted,
+    CallTimeouts, EnsureRequest, Executable, Failure, FailureClass, NetworkSpec, ProcessProvider, Provider,
+    RemoveOutcome, ResourceSpec, UserData,
 };
 use tempfile::TempDir;
 
 use crate::memory::hello;
 
-/// What every provider here begins with.
-const WELCOME: &str = r#"
+/// The Python prelude that performs the handshake for each test provider.
+const HANDSHAKE_SCRIPT: &str = r#"
 import json, os, sys, time
-def say(**message):
+def send(**message):
     print(json.dumps(message), flush=True)
 hello = json.loads(sys.stdin.readline())
-say(say="hello", contract=1, provider="bad", version="1", abilities={"kinds": ["network"], "boot_data": True, "power": False})
+send(type="hello", contract=1, provider="bad", version="1", capabilities={"kinds": ["network"], "user_data": True, "power": False})
 def calls():
     for line in sys.stdin:
         message = json.loads(line)
-        if message["say"] == "call":
+        if message["type"] == "call":
             yield message
 "#;
 
@@ -34,79 +35,79 @@ const CANARY: &str = "5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e";
 /// Long enough for a busy machine. Tests of a deadline set a shorter one.
 const TIMEOUT: Duration = Duration::from_mins(1);
 
-fn deadlines() -> Deadlines {
-    Deadlines { greeting: TIMEOUT, look: TIMEOUT, make: TIMEOUT }
+fn timeouts() -> CallTimeouts {
+    CallTimeouts { handshake: TIMEOUT, query: TIMEOUT, mutation: TIMEOUT }
 }
 
-fn program(text: &str) -> (TempDir, Executable) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("castrum-provider-bad");
+fn write_provider(text: &str) -> (TempDir, Executable) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("castrum-provider-bad");
     std::fs::write(&path, format!("#!/usr/bin/env python3\n{text}")).expect("written");
     std::fs::set_permissions(&path, Permissions::from_mode(0o755)).expect("executable");
-    let executable = Executable::find("bad", &[folder.path().to_owned()]).expect("it is there");
-    (folder, executable)
+    let executable = Executable::find("bad", &[dir.path().to_owned()]).expect("the executable exists");
+    (dir, executable)
 }
 
-async fn try_start(text: &str, deadlines: Deadlines) -> (TempDir, Result<ProcessProvider, Failure>) {
-    let (folder, executable) = program(text);
-    (folder, ProcessProvider::start(executable, hello(ClusterId::from_bytes([7; 6])), deadlines).await)
+async fn try_start(text: &str, timeouts: CallTimeouts) -> (TempDir, Result<ProcessProvider, Failure>) {
+    let (dir, executable) = write_provider(text);
+    (dir, ProcessProvider::start(executable, hello(ClusterId::from_bytes([7; 6])), timeouts).await)
 }
 
-/// Starts a program that greets as it should, and then does `then`.
+/// Starts a provider that completes the handshake and then runs the Python code `then`.
 async fn start(then: &str) -> (TempDir, ProcessProvider) {
-    let (folder, started) = try_start(&format!("{WELCOME}\n{then}"), deadlines()).await;
-    (folder, started.unwrap_or_else(|failure| panic!("{failure}")))
+    let (dir, started) = try_start(&format!("{HANDSHAKE_SCRIPT}\n{then}"), timeouts()).await;
+    (dir, started.unwrap_or_else(|failure| panic!("{failure}")))
 }
 
-async fn refused(text: &str) -> Failure {
-    let (_folder, started) = try_start(text, deadlines()).await;
-    started.err().expect("it is no provider")
+async fn start_failure(text: &str) -> Failure {
+    let (_dir, started) = try_start(text, timeouts()).await;
+    started.err().expect("the provider must fail to start")
 }
 
-fn network() -> Wanted {
+fn network() -> EnsureRequest {
     let spec = ResourceSpec::Network(NetworkSpec { nodes: 1, cidr: None });
-    let boot_data = Some(BootData::new(format!("#cloud-config\ntoken: {CANARY}\n")));
-    Wanted { path: "here/network/nodes".parse().expect("a path"), spec, boot_data }
+    let user_data = Some(UserData::new(format!("#cloud-config\ntoken: {CANARY}\n")));
+    EnsureRequest { path: "here/network/nodes".parse().expect("a path"), spec, user_data }
 }
 
 #[tokio::test]
-async fn what_is_no_provider_is_told_apart_from_what_dies_and_what_is_silent() {
-    let rubbish = refused("print('Hello, world')").await;
-    assert_eq!(rubbish.class, FailureClass::Invalid);
-    assert!(rubbish.message.contains("Hello, world") && rubbish.hint.is_some(), "{rubbish:?}");
-    let dead = refused("import sys; print('no such region', file=sys.stderr); sys.exit(3)").await;
+async fn malformed_output_crash_and_timeout_give_distinct_start_errors() {
+    let malformed = start_failure("print('Hello, world')").await;
+    assert_eq!(malformed.class, FailureClass::Invalid);
+    assert!(malformed.message.contains("Hello, world") && malformed.hint.is_some(), "{malformed:?}");
+    let dead = start_failure("import sys; print('no such region', file=sys.stderr); sys.exit(3)").await;
     assert_eq!(dead.class, FailureClass::Transient);
     assert!(dead.message.contains("exit status: 3") && dead.message.contains("no such region"), "{dead:?}");
     let began = Instant::now();
-    let short = Deadlines { greeting: Duration::from_millis(200), ..deadlines() };
-    let (_folder, silent) = try_start("import time; time.sleep(600)", short).await;
-    let silent = silent.err().expect("it does not answer");
+    let short = CallTimeouts { handshake: Duration::from_millis(200), ..timeouts() };
+    let (_dir, silent) = try_start("import time; time.sleep(600)", short).await;
+    let silent = silent.err().expect("the handshake times out");
     assert_eq!(silent.class, FailureClass::Transient);
-    assert!(silent.message.contains("did not answer the greeting"), "{silent:?}");
+    assert!(silent.message.contains("did not complete the handshake"), "{silent:?}");
     assert!(began.elapsed() < TIMEOUT);
     let nothing = Executable::at("bad", "/nowhere/castrum-provider-bad");
-    let nothing = ProcessProvider::start(nothing, hello(ClusterId::from_bytes([7; 6])), deadlines()).await;
+    let nothing = ProcessProvider::start(nothing, hello(ClusterId::from_bytes([7; 6])), timeouts()).await;
     assert_eq!(nothing.err().expect("no program").class, FailureClass::Invalid);
 }
 
 #[tokio::test]
-async fn another_contract_and_a_refusal_are_told_as_they_are() {
-    let old = refused(&WELCOME.replace("contract=1", "contract=0")).await;
+async fn version_mismatch_and_rejected_handshake_are_reported() {
+    let old = start_failure(&HANDSHAKE_SCRIPT.replace("contract=1", "contract=0")).await;
     assert_eq!(old.class, FailureClass::Unsupported);
     assert!(old.message.contains("version 0") && old.message.contains("version 1"), "{old:?}");
     let refuse = r#"
 import json, sys
 failure = {"class": "denied", "message": "no credentials", "hint": "log in", "later": 1}
-print(json.dumps({"say": "refuse", "failure": failure}))
+print(json.dumps({"type": "reject", "failure": failure}))
 "#;
-    let refused = refused(refuse).await;
+    let refused = start_failure(refuse).await;
     let denied = Failure::new(FailureClass::Denied, "no credentials").with_hint("log in");
     assert_eq!(refused, denied);
 }
 
 #[tokio::test]
-async fn rubbish_in_the_middle_fails_what_was_asked_and_the_next_call_starts_anew() {
-    let (_folder, provider) = start(
+async fn malformed_output_fails_the_call_and_the_next_call_restarts_the_provider() {
+    let (_dir, provider) = start(
         r#"
 once = sys.argv[0] + ".once"
 for call in calls():
@@ -114,24 +115,24 @@ for call in calls():
         open(once, "w").close()
         print("debug: got a call", flush=True)
         time.sleep(600)
-    say(say="answer", id=call["id"], result="absent")
+    send(type="response", id=call["id"], result="absent")
 "#,
     )
     .await;
     let path = network().path;
-    let broken = provider.remove(&path).await.expect_err("rubbish");
+    let broken = provider.remove(&path).await.expect_err("malformed output");
     assert_eq!(broken.class, FailureClass::Invalid);
     assert!(broken.message.contains("debug: got a call"), "{broken:?}");
-    assert_eq!(provider.remove(&path).await, Ok(Removed::Absent));
+    assert_eq!(provider.remove(&path).await, Ok(RemoveOutcome::Absent));
 }
 
 #[tokio::test]
-async fn a_death_in_the_middle_is_transient_and_tells_the_last_words() {
-    let (_folder, provider) = start(
+async fn crash_during_a_call_is_transient_and_includes_the_last_log_lines() {
+    let (_dir, provider) = start(
         r#"
 for call in calls():
-    if call["verb"] == "observe":
-        say(say="answer", id=call["id"], result={"seen": {}})
+    if call["method"] == "observe":
+        send(type="response", id=call["id"], result={"resources": {}})
     else:
         for n in range(100):
             print(f"line {n}", file=sys.stderr)
@@ -140,99 +141,108 @@ for call in calls():
     )
     .await;
     for _ in 0..2 {
-        let dead = provider.remove(&network().path).await.expect_err("it dies");
+        let dead = provider.remove(&network().path).await.expect_err("the provider crashes");
         assert_eq!(dead.class, FailureClass::Transient);
         assert!(dead.message.contains("exit status: 9") && dead.message.contains("line 99"), "{dead:?}");
         assert!(!dead.message.contains("line 80") && dead.message.len() < 600, "{dead:?}");
-        assert!(provider.observe().await.blind.is_empty(), "it was started again");
+        assert!(provider.observe().await.unobserved.is_empty(), "the provider was restarted");
     }
 }
 
 #[tokio::test]
-async fn one_call_starts_it_again_once_at_the_most() {
-    let (folder, provider) = start("os._exit(1)").await;
-    std::fs::write(folder.path().join("castrum-provider-bad"), {
+async fn a_call_restarts_the_provider_at_most_once() {
+    let (dir, provider) = start("os._exit(1)").await;
+    std::fs::write(dir.path().join("castrum-provider-bad"), {
         "#!/bin/sh\necho x >> \"$0.starts\"\nexit 1\n"
     })
     .expect("written");
-    // It has said that it is there, and is on its way out.
+    // The provider has completed the handshake and is about to exit.
     while provider.remove(&network().path).await.is_ok() {}
     let starts = || {
-        let text = std::fs::read_to_string(folder.path().join("castrum-provider-bad.starts"));
+        let text = std::fs::read_to_string(dir.path().join("castrum-provider-bad.starts"));
         text.unwrap_or_default().lines().count()
     };
     let before = starts();
-    let failure = provider.remove(&network().path).await.expect_err("it does not come back");
+    let failure = provider.remove(&network().path).await.expect_err("the restart fails");
     assert_eq!(failure.class, FailureClass::Transient);
     assert_eq!(starts(), before + 1);
-    let blind = provider.observe().await.blind;
-    assert_eq!(blind.len(), 1, "unseen is not absent");
+    let unobserved = provider.observe().await.unobserved;
+    assert_eq!(unobserved.len(), 1, "the site must be reported as unobserved, not as empty");
 }
 
 #[tokio::test]
-async fn a_second_answer_and_one_that_nobody_asked_for_are_left_out() {
-    let (_folder, provider) = start(
+async fn duplicate_and_unsolicited_responses_are_ignored() {
+    let (_dir, provider) = start(
         r#"
 for call in calls():
-    say(say="answer", id=call["id"] + 1000, result="removed")
-    say(say="answer", id=call["id"], result="absent")
-    say(say="answer", id=call["id"], result="removed")
-    say(say="failure", id=call["id"], failure={"class": "denied", "message": "no"})
-    say(say="song", id=call["id"])
+    send(type="response", id=call["id"] + 1000, result="removed")
+    send(type="response", id=call["id"], result="absent")
+    send(type="response", id=call["id"], result="removed")
+    send(type="failure", id=call["id"], failure={"class": "denied", "message": "no"})
+    send(type="song", id=call["id"])
 "#,
     )
     .await;
     for _ in 0..3 {
-        assert_eq!(provider.remove(&network().path).await, Ok(Removed::Absent));
+        assert_eq!(provider.remove(&network().path).await, Ok(RemoveOutcome::Absent));
     }
 }
 
 #[tokio::test]
-async fn answers_that_do_not_fit_are_invalid_and_make_a_look_blind() {
-    let (_folder, provider) = start(
+async fn mismatched_responses_fail_the_call_or_mark_the_site_unobserved() {
+    let (_dir, provider) = start(
         r#"
 for call in calls():
     other = {"path": "elsewhere/network/nodes", "id": "1", "spec": None, "ready": True}
-    if call["verb"] == "observe":
-        say(say="answer", id=call["id"], result={"seen": {"elsewhere/network/nodes": other}})
-    elif call["verb"] == "ensure":
-        say(say="answer", id=call["id"], result={"change": "created", "seen": other})
-    elif call["verb"] == "remove":
-        say(say="answer", id=call["id"], result="perhaps")
+    if call["method"] == "observe":
+        send(type="response", id=call["id"], result={"resources": {"elsewhere/network/nodes": other}})
+    elif call["method"] == "ensure":
+        send(type="response", id=call["id"], result={"change": "created", "resource": other})
+    elif call["method"] == "remove":
+        send(type="response", id=call["id"], result="perhaps")
     else:
-        say(say="failure", id=call["id"], failure={"class": "cloudy", "message": "no"})
+        send(type="failure", id=call["id"], failure={"class": "cloudy", "message": "no"})
 "#,
     )
     .await;
-    let look = provider.observe().await;
-    assert!(look.seen.is_empty() && look.blind.len() == 1, "{look:?}");
-    assert_eq!(provider.ensure(&network()).await.expect_err("another's").class, FailureClass::Invalid);
-    assert_eq!(provider.remove(&network().path).await.expect_err("perhaps").class, FailureClass::Invalid);
-    assert_eq!(provider.preflight(&[]).await.first().expect("cloudy").class, FailureClass::Invalid);
+    let observation = provider.observe().await;
+    assert!(observation.resources.is_empty() && observation.unobserved.len() == 1, "{observation:?}");
+    assert_eq!(
+        provider.ensure(&network()).await.expect_err("wrong resource path").class,
+        FailureClass::Invalid
+    );
+    assert_eq!(
+        provider.remove(&network().path).await.expect_err("unknown result value").class,
+        FailureClass::Invalid
+    );
+    assert_eq!(
+        provider.preflight(&[]).await.first().expect("unknown failure class").class,
+        FailureClass::Invalid
+    );
 }
 
 #[tokio::test]
-async fn what_never_answers_is_given_up_and_killed() {
+async fn unresponsive_provider_times_out_and_is_killed() {
     let hangs = r#"
 open(sys.argv[0] + ".pids", "a").write(f"{os.getpid()}\n")
-say(say="answer", id=next(calls())["id"], result=[])
+send(type="response", id=next(calls())["id"], result=[])
 time.sleep(600)
 "#;
-    let short = Deadlines { make: Duration::from_millis(300), ..deadlines() };
-    let (folder, started) = try_start(&format!("{WELCOME}\n{hangs}"), short).await;
+    let short = CallTimeouts { mutation: Duration::from_millis(300), ..timeouts() };
+    let (dir, started) = try_start(&format!("{HANDSHAKE_SCRIPT}\n{hangs}"), short).await;
     let provider = started.unwrap_or_else(|failure| panic!("{failure}"));
-    assert!(provider.preflight(&[]).await.is_empty(), "it has written who it is by now");
+    assert!(provider.preflight(&[]).await.is_empty(), "the provider has written its pid once it responds");
     let began = Instant::now();
     let failure = provider.ensure(&network()).await.expect_err("no answer");
     assert_eq!(failure.class, FailureClass::Transient);
-    assert!(failure.message.contains("did not answer within"), "{failure:?}");
+    assert!(failure.message.contains("did not respond within"), "{failure:?}");
     assert!(began.elapsed() < TIMEOUT);
-    let pids = std::fs::read_to_string(folder.path().join("castrum-provider-bad.pids")).expect("pids");
-    gone(pids.trim()).await;
+    let pids = std::fs::read_to_string(dir.path().join("castrum-provider-bad.pids")).expect("pids");
+    wait_for_exit(pids.trim()).await;
 }
 
-/// Waits until a process is no more, which must not take long.
-async fn gone(pid: &str) {
+/// Waits until the process has exited, and panics after a timeout.
+async fn wait_for_exit(pid: &str) {
     let began = Instant::now();
     while std::path::Path::new("/proc").join(pid).exists() {
         assert!(began.elapsed() < TIMEOUT, "process {pid} is still there");
@@ -241,18 +251,18 @@ async fn gone(pid: &str) {
 }
 
 #[tokio::test]
-async fn nothing_is_left_when_the_provider_is_dropped() {
-    let wait = "open(sys.argv[0] + '.pid', 'w').write(str(os.getpid()))\nfor call in calls(): say(say='answer', id=call['id'], result=[])\ntime.sleep(600)";
-    let (folder, provider) = start(wait).await;
+async fn dropping_the_provider_kills_its_process() {
+    let wait = "open(sys.argv[0] + '.pid', 'w').write(str(os.getpid()))\nfor call in calls(): send(type='response', id=call['id'], result=[])\ntime.sleep(600)";
+    let (dir, provider) = start(wait).await;
     assert!(provider.preflight(&[]).await.is_empty());
-    let pid = std::fs::read_to_string(folder.path().join("castrum-provider-bad.pid")).expect("a pid");
+    let pid = std::fs::read_to_string(dir.path().join("castrum-provider-bad.pid")).expect("a pid");
     drop(provider);
-    gone(pid.trim()).await;
+    wait_for_exit(pid.trim()).await;
 }
 
 #[tokio::test]
-async fn a_line_without_end_is_no_message() {
-    let (_folder, provider) = start(
+async fn unbounded_output_line_is_a_protocol_violation() {
+    let (_dir, provider) = start(
         r#"
 for call in calls():
     block = "x" * (1 << 20)
@@ -270,19 +280,19 @@ for call in calls():
 }
 
 #[tokio::test]
-async fn a_call_that_is_dropped_is_cancelled() {
-    let (folder, provider) = start(
+async fn dropping_a_call_sends_cancel() {
+    let (dir, provider) = start(
         r#"
 for line in sys.stdin:
     message = json.loads(line)
-    open(sys.argv[0] + ".log", "a").write(f"{message['say']} {message.get('id')}\n")
+    open(sys.argv[0] + ".log", "a").write(f"{message['type']} {message.get('id')}\n")
 "#,
     )
     .await;
-    let wanted = network();
-    let dropped = tokio::time::timeout(Duration::from_millis(100), provider.ensure(&wanted)).await;
+    let request = network();
+    let dropped = tokio::time::timeout(Duration::from_millis(100), provider.ensure(&request)).await;
     assert!(dropped.is_err());
-    let log = || std::fs::read_to_string(folder.path().join("castrum-provider-bad.log")).unwrap_or_default();
+    let log = || std::fs::read_to_string(dir.path().join("castrum-provider-bad.log")).unwrap_or_default();
     let began = Instant::now();
     while log() != "call 1\ncancel 1\n" {
         assert!(began.elapsed() < TIMEOUT, "{:?}", log());
@@ -290,7 +300,7 @@ for line in sys.stdin:
     }
 }
 
-/// Keeps all log.
+/// Captures log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -306,7 +316,7 @@ impl std::io::Write for Log {
 }
 
 #[tokio::test]
-async fn boot_data_is_in_no_failure_and_no_log() {
+async fn user_data_is_redacted_from_failures_and_logs() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
@@ -314,44 +324,44 @@ async fn boot_data_is_in_no_failure_and_no_log() {
         .with_writer(move || writer.clone())
         .finish();
     let _guard = tracing::subscriber::set_default(subscriber);
-    let (folder, provider) = start(
+    let (dir, provider) = start(
         r#"
 import base64
 for call in calls():
-    data = call["wanted"]["boot_data"]
+    data = call["request"]["user_data"]
     print("user data is", data, base64.b64encode(data.encode()).decode(), file=sys.stderr, flush=True)
     print(json.dumps(call), file=sys.stderr, flush=True)
     mode = open(sys.argv[0] + ".mode").read()
     if mode == "failure":
-        say(say="failure", id=call["id"], failure={"class": "invalid", "message": "bad: " + data, "hint": data})
+        send(type="failure", id=call["id"], failure={"class": "invalid", "message": "bad: " + data, "hint": data})
     elif mode == "rubbish":
         print(data, flush=True)
         time.sleep(600)
     elif mode == "type":
-        say(say="answer", id=call["id"], result={"change": data})
+        send(type="response", id=call["id"], result={"change": data})
     elif mode == "note":
-        seen = {"path": call["wanted"]["path"], "id": "1", "spec": None, "ready": False, "note": data}
-        say(say="answer", id=call["id"], result={"change": "created", "seen": seen})
+        resource = {"path": call["request"]["path"], "id": "1", "spec": None, "ready": False, "note": data}
+        send(type="response", id=call["id"], result={"change": "created", "resource": resource})
     else:
         os._exit(1)
 "#,
     )
     .await;
-    let mut said = String::new();
+    let mut output = String::new();
     for mode in ["failure", "rubbish", "type", "note", "death"] {
-        std::fs::write(folder.path().join("castrum-provider-bad.mode"), mode).expect("written");
+        std::fs::write(dir.path().join("castrum-provider-bad.mode"), mode).expect("written");
         let answer = provider.ensure(&network()).await;
         assert_eq!(answer.is_ok(), mode == "note", "{mode}: {answer:?}");
         let shown = answer.as_ref().err().map(ToString::to_string);
-        writeln!(said, "{mode}: {answer:?} {shown:?}").expect("a String takes all");
+        writeln!(output, "{mode}: {answer:?} {shown:?}").expect("writing to a String cannot fail");
     }
-    write!(said, "{:?}", network()).expect("a String takes all");
+    write!(output, "{:?}", network()).expect("writing to a String cannot fail");
     let log = String::from_utf8(log.0.lock().expect("a lock").clone()).expect("UTF-8");
-    assert!(log.contains("user data is"), "what it logs is shown: {log}");
+    assert!(log.contains("user data is"), "the provider's log is forwarded: {log}");
     let encoded = &"I2Nsb3VkLWNvbmZpZwp0b2tlbjogNWNhMWFiMWU1Y2ExYWIxZTVj"[24..48];
-    for text in [&said, &log] {
-        assert!(text.contains("[boot data]"), "{text}");
+    for text in [&output, &log] {
+        assert!(text.contains("[user data]"), "{text}");
         assert!(!text.contains(CANARY) && !text.contains(encoded), "{text}");
     }
-    assert!(provider.told_boot_data(), "and it is known that it does this");
+    assert!(provider.leaked_user_data(), "the leak is recorded");
 }

@@ -1,4 +1,4 @@
-//! The contract across a pipe: its protocol, its suite, and what happens when the other end does not keep to it.
+//! Tests the provider protocol, the conformance suite, and the handling of faulty providers.
 
 mod conformance;
 mod example;

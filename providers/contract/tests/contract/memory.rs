@@ -1,4 +1,4 @@
-//! A provider in memory that can be given flaws, and ways to serve it to the adapter as if it were a process.
+//! An in-memory provider with injectable flaws, usable directly or over the protocol.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -6,106 +6,107 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, NodeName, ResourceKind, ResourcePath, SiteName, Timestamp};
-use castrum_provider::conformance::{Candidate, Ground, Opened};
+use castrum_provider::conformance::{ProviderFactory, ProviderInstance, SuiteConfig};
 use castrum_provider::{
-    Abilities, About, Blind, Change, Deadlines, Ensured, Failure, FailureClass, Hello, Launch, Line,
-    MachineSeen, Observation, Peer, Power, PowerState, ProcessProvider, Provider, Removed, ResourceSeen,
-    Told, Wanted, serve,
+    CallTimeouts, Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello,
+    Launcher, LogContext, Observation, ObservedMachine, ObservedResource, PowerControl, PowerState,
+    ProcessHandle, ProcessPipes, ProcessProvider, Provider, ProviderMetadata, RemoveOutcome, UnobservedSite,
+    serve,
 };
 use tokio::task::AbortHandle;
 
-/// One way of not keeping to the contract.
+/// A deliberate violation of the contract.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flaw {
-    /// It says nothing wrong.
+    /// The provider is correct.
     None,
-    /// Preflight names no remedy.
-    NoRemedy,
-    /// Power is among the abilities and is refused.
+    /// A preflight failure has no hint.
+    NoHint,
+    /// Power control is declared but fails as unsupported.
     PowerRefused,
-    /// What is not among the abilities is made.
-    MakesAnything,
-    /// Everything is changed, always.
+    /// Unsupported resource kinds are created.
+    CreatesUnsupportedKinds,
+    /// `ensure` always returns `Changed`.
     AlwaysChanged,
-    /// Two that ask at a time get two.
-    Twins,
-    /// What was begun is never completed.
-    LeavesHalf,
-    /// What is removed in part is never removed in whole.
-    SticksHalf,
-    /// A change makes another machine.
+    /// Concurrent `ensure` calls create two resources.
+    CreatesDuplicates,
+    /// An interrupted create is never completed.
+    StuckAfterPartialCreate,
+    /// An interrupted removal is never completed.
+    StuckAfterPartialRemove,
+    /// An update replaces the machine.
     Replaces,
-    /// Boot data is read again and again.
-    RereadsBootData,
-    /// Removing what does not exist fails.
+    /// Every `ensure` reads the user data again.
+    RereadsUserData,
+    /// Removing an absent resource fails.
     RemoveFails,
     /// Removing one machine removes all.
     RemovesAll,
-    /// It sees and touches what is of every cluster.
-    Thief,
-    /// It lists only what it made itself.
+    /// The provider lists and changes resources of every cluster.
+    IgnoresOwnership,
+    /// An instance lists only the resources that it created.
     PrivateList,
-    /// A place that does not answer is an empty one.
-    NeverBlind,
-    /// Removing succeeds while the place does not answer.
-    AbsentWhenDark,
-    /// All failures are the same.
+    /// An unreachable backend is reported as empty.
+    EmptyWhenUnreachable,
+    /// `remove` returns `Absent` while the backend is unreachable.
+    AbsentWhenUnreachable,
+    /// Every failure is classified as transient.
     AllTransient,
-    /// A network goes while machines are in it.
-    PullsTheRug,
-    /// What is off stays off.
+    /// A network is deleted while it still has machines.
+    RemovesNetworkInUse,
+    /// `ensure` does not start a stopped machine.
     StaysOff,
-    /// Power is told and not set.
-    Limp,
-    /// It repeats boot data.
-    Chatty,
+    /// Setting the power state succeeds but has no effect.
+    IgnoresPowerSet,
+    /// Responses contain user data.
+    LeaksUserData,
 }
 
 type Key = (ClusterId, ResourcePath);
 
-/// What exists, for all who look.
+/// The backend's state, shared by all provider instances.
 #[derive(Default)]
-pub struct Things {
-    resources: BTreeMap<Key, Thing>,
-    made: u64,
+pub struct BackendState {
+    resources: BTreeMap<Key, StoredResource>,
+    created_count: u64,
 }
 
 #[derive(Clone)]
-struct Thing {
-    seen: ResourceSeen,
-    boot_data: Option<String>,
+struct StoredResource {
+    observed: ObservedResource,
+    user_data: Option<String>,
 }
 
-pub type Place = Arc<Mutex<Things>>;
+pub type SharedBackend = Arc<Mutex<BackendState>>;
 
 /// One site of one cluster.
-pub struct Memory {
-    pub place: Place,
+pub struct MemoryProvider {
+    pub backend: SharedBackend,
     pub cluster: ClusterId,
     pub site: SiteName,
     pub flaw: Flaw,
-    pub dark: bool,
-    pub slow: Duration,
-    pub own: Mutex<Vec<ResourcePath>>,
+    pub unreachable: bool,
+    pub latency: Duration,
+    pub created: Mutex<Vec<ResourcePath>>,
 }
 
-impl Memory {
-    pub fn new(place: &Place, hello: &Hello) -> Self {
+impl MemoryProvider {
+    pub fn new(backend: &SharedBackend, hello: &Hello) -> Self {
         Self {
-            place: Arc::clone(place),
+            backend: Arc::clone(backend),
             cluster: hello.cluster.clone(),
             site: hello.site.clone(),
             flaw: Flaw::None,
-            dark: false,
-            slow: Duration::ZERO,
-            own: Mutex::default(),
+            unreachable: false,
+            latency: Duration::ZERO,
+            created: Mutex::default(),
         }
     }
 
     fn key(&self, path: &ResourcePath) -> Key {
         match self.flaw {
-            // Whose it is does not matter to a thief.
-            Flaw::Thief => (ClusterId::from_bytes([0; 6]), path.clone()),
+            // This flaw puts all clusters in one namespace.
+            Flaw::IgnoresOwnership => (ClusterId::from_bytes([0; 6]), path.clone()),
             _ => (self.cluster.clone(), path.clone()),
         }
     }
@@ -115,192 +116,204 @@ impl Memory {
         Failure::new(class, text)
     }
 
-    fn reach(&self) -> Result<(), Failure> {
-        if self.dark { Err(self.fail(FailureClass::Transient, "the place does not answer")) } else { Ok(()) }
+    fn check_reachable(&self) -> Result<(), Failure> {
+        if self.unreachable {
+            Err(self.fail(FailureClass::Transient, "the backend is unreachable"))
+        } else {
+            Ok(())
+        }
     }
 
-    fn begin(&self, wanted: &Wanted) -> Result<Change, Failure> {
-        let kinds = self.abilities().kinds;
-        if !kinds.contains(&wanted.path.kind) && self.flaw != Flaw::MakesAnything {
-            return Err(self.fail(FailureClass::Unsupported, "this place makes no such thing"));
+    fn begin(&self, request: &EnsureRequest) -> Result<Change, Failure> {
+        let kinds = self.capabilities().kinds;
+        if !kinds.contains(&request.path.kind) && self.flaw != Flaw::CreatesUnsupportedKinds {
+            return Err(self.fail(FailureClass::Unsupported, "unsupported resource kind"));
         }
-        let mut things = self.place.lock().expect("a lock");
-        let boot_data = wanted.boot_data.as_ref().map(|text| text.expose().to_owned());
-        let key = self.key(&wanted.path);
-        let number = things.made + 1;
-        let known = things.resources.get(&key).filter(|thing| {
-            let differs = thing.seen.spec != Some(wanted.spec.digest());
+        let mut state = self.backend.lock().expect("a lock");
+        let user_data = request.user_data.as_ref().map(|text| text.expose().to_owned());
+        let key = self.key(&request.path);
+        let number = state.created_count + 1;
+        let known = state.resources.get(&key).filter(|stored| {
+            let differs = stored.observed.spec != Some(request.spec.digest());
             !(differs && self.flaw == Flaw::Replaces)
         });
-        let Some(mut thing) = known.cloned() else {
-            things.made = number;
-            let thing = Thing { seen: self.seen(wanted, number), boot_data };
-            let replaced = things.resources.insert(key, thing).is_some();
+        let Some(mut stored) = known.cloned() else {
+            state.created_count = number;
+            let stored = StoredResource { observed: self.new_resource(request, number), user_data };
+            let replaced = state.resources.insert(key, stored).is_some();
             return Ok(if replaced { Change::Changed } else { Change::Created });
         };
-        let mut change = if thing.seen.ready { Change::Unchanged } else { Change::Created };
-        if self.flaw == Flaw::AlwaysChanged || thing.seen.spec != Some(wanted.spec.digest()) {
+        let mut change = if stored.observed.ready { Change::Unchanged } else { Change::Created };
+        if self.flaw == Flaw::AlwaysChanged || stored.observed.spec != Some(request.spec.digest()) {
             change = Change::Changed;
         }
-        if self.flaw == Flaw::RereadsBootData && thing.boot_data != boot_data {
-            (change, thing.boot_data) = (Change::Changed, boot_data);
+        if self.flaw == Flaw::RereadsUserData && stored.user_data != user_data {
+            (change, stored.user_data) = (Change::Changed, user_data);
         }
-        thing.seen.spec = Some(wanted.spec.digest());
-        if let Some(machine) = &mut thing.seen.machine
+        stored.observed.spec = Some(request.spec.digest());
+        if let Some(machine) = &mut stored.observed.machine
             && machine.power == PowerState::Off
             && self.flaw != Flaw::StaysOff
         {
             (change, machine.power) = (Change::Changed, PowerState::On);
         }
-        things.resources.insert(key, thing);
+        state.resources.insert(key, stored);
         Ok(change)
     }
 
-    fn seen(&self, wanted: &Wanted, number: u64) -> ResourceSeen {
-        let machine = (wanted.path.kind == ResourceKind::Machine).then(|| MachineSeen {
+    fn new_resource(&self, request: &EnsureRequest, number: u64) -> ObservedResource {
+        let machine = (request.path.kind == ResourceKind::Machine).then(|| ObservedMachine {
             address: Some([192, 0, 2, 1].into()),
             public_address: None,
             power: PowerState::On,
             created_at: Timestamp(1_000),
             incarnation: format!("life-{number}"),
         });
-        let spec = Some(wanted.spec.digest());
+        let spec = Some(request.spec.digest());
         let id = format!("thing-{number}");
-        self.own.lock().expect("a lock").push(wanted.path.clone());
-        ResourceSeen { path: wanted.path.clone(), id, spec, ready: false, note: None, machine }
+        self.created.lock().expect("a lock").push(request.path.clone());
+        ObservedResource { path: request.path.clone(), id, spec, ready: false, note: None, machine }
     }
 
-    fn finish(&self, wanted: &Wanted) -> Result<ResourceSeen, Failure> {
-        let mut things = self.place.lock().expect("a lock");
-        let number = things.made + 1;
-        let gone = || self.fail(FailureClass::NotReady, "it was removed while it was being made");
-        let thing = things.resources.get_mut(&self.key(&wanted.path)).ok_or_else(gone)?;
-        thing.seen.ready = true;
-        if self.flaw == Flaw::Chatty {
-            thing.seen.note = wanted.boot_data.as_ref().map(|text| text.expose().to_owned());
+    fn finish(&self, request: &EnsureRequest) -> Result<ObservedResource, Failure> {
+        let mut state = self.backend.lock().expect("a lock");
+        let number = state.created_count + 1;
+        let gone = || self.fail(FailureClass::NotReady, "the resource was removed during its creation");
+        let stored = state.resources.get_mut(&self.key(&request.path)).ok_or_else(gone)?;
+        stored.observed.ready = true;
+        if self.flaw == Flaw::LeaksUserData {
+            stored.observed.note = request.user_data.as_ref().map(|text| text.expose().to_owned());
         }
-        let mut seen = thing.seen.clone();
-        if self.flaw == Flaw::Twins && number.is_multiple_of(2) {
-            seen.id = format!("twin-{number}-{}", self.own.lock().expect("a lock").len());
+        let mut seen = stored.observed.clone();
+        if self.flaw == Flaw::CreatesDuplicates && number.is_multiple_of(2) {
+            seen.id = format!("twin-{number}-{}", self.created.lock().expect("a lock").len());
         }
         Ok(seen)
     }
 
-    fn half(&self, path: &ResourcePath) -> bool {
-        let things = self.place.lock().expect("a lock");
-        things.resources.get(&self.key(path)).is_some_and(|thing| !thing.seen.ready)
+    fn is_incomplete(&self, path: &ResourcePath) -> bool {
+        let state = self.backend.lock().expect("a lock");
+        state.resources.get(&self.key(path)).is_some_and(|stored| !stored.observed.ready)
     }
 
-    fn machine<T>(&self, path: &ResourcePath, of: impl FnOnce(&mut MachineSeen) -> T) -> Result<T, Failure> {
+    fn machine<T>(
+        &self,
+        path: &ResourcePath,
+        action: impl FnOnce(&mut ObservedMachine) -> T,
+    ) -> Result<T, Failure> {
         if self.flaw == Flaw::PowerRefused {
             return Err(Failure::new(FailureClass::Unsupported, "no power"));
         }
-        self.reach()?;
-        let mut things = self.place.lock().expect("a lock");
+        self.check_reachable()?;
+        let mut state = self.backend.lock().expect("a lock");
         let none = || self.fail(FailureClass::Invalid, "there is no such machine");
-        let thing = things.resources.get_mut(&self.key(path)).ok_or_else(none)?;
-        thing.seen.machine.as_mut().map(of).ok_or_else(none)
+        let stored = state.resources.get_mut(&self.key(path)).ok_or_else(none)?;
+        stored.observed.machine.as_mut().map(action).ok_or_else(none)
     }
 }
 
 #[async_trait]
-impl Provider for Memory {
-    fn abilities(&self) -> Abilities {
+impl Provider for MemoryProvider {
+    fn capabilities(&self) -> Capabilities {
         let kinds = vec![ResourceKind::Network, ResourceKind::Machine];
-        Abilities {
+        Capabilities {
             provider: "memory".to_owned(),
             kinds,
-            boot_data: true,
+            user_data: true,
             power: true,
-            ..Abilities::default()
+            ..Capabilities::default()
         }
     }
 
     async fn observe(&self) -> Observation {
         let taken_at = Timestamp(0);
-        if let (Err(failure), false) = (self.reach(), self.flaw == Flaw::NeverBlind) {
-            let blind = Blind { site: self.site.clone(), kind: None, reason: failure.message };
-            return Observation { blind: vec![blind], taken_at, ..Observation::default() };
+        if let (Err(failure), false) = (self.check_reachable(), self.flaw == Flaw::EmptyWhenUnreachable) {
+            let unobserved = UnobservedSite { site: self.site.clone(), kind: None, reason: failure.message };
+            return Observation { unobserved: vec![unobserved], taken_at, ..Observation::default() };
         }
-        let things = self.place.lock().expect("a lock");
-        let own = self.own.lock().expect("a lock").clone();
+        let state = self.backend.lock().expect("a lock");
+        let created = self.created.lock().expect("a lock").clone();
         let cluster = self.key(&"here/machine/x".parse().expect("a path")).0;
-        let ours = things.resources.iter().filter(|((owner, path), _)| {
-            *owner == cluster && !self.dark && (self.flaw != Flaw::PrivateList || own.contains(path))
+        let ours = state.resources.iter().filter(|((owner, path), _)| {
+            *owner == cluster
+                && !self.unreachable
+                && (self.flaw != Flaw::PrivateList || created.contains(path))
         });
-        let seen = ours.map(|((_, path), thing)| (path.clone(), thing.seen.clone())).collect();
-        Observation { seen, blind: Vec::new(), identity: None, taken_at }
+        let seen = ours.map(|((_, path), stored)| (path.clone(), stored.observed.clone())).collect();
+        Observation { resources: seen, unobserved: Vec::new(), identity: None, taken_at }
     }
 
-    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
-        self.reach()?;
-        if self.flaw == Flaw::LeavesHalf && self.half(&wanted.path) {
-            return Err(self.fail(FailureClass::Invalid, "something is in the way"));
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+        self.check_reachable()?;
+        if self.flaw == Flaw::StuckAfterPartialCreate && self.is_incomplete(&request.path) {
+            return Err(self.fail(FailureClass::Invalid, "a partly created resource exists"));
         }
-        let change = self.begin(wanted)?;
-        tokio::time::sleep(self.slow).await;
-        Ok(Ensured { change, seen: self.finish(wanted)? })
+        let change = self.begin(request)?;
+        tokio::time::sleep(self.latency).await;
+        Ok(EnsureResponse { change, resource: self.finish(request)? })
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
-        if self.dark && self.flaw == Flaw::AbsentWhenDark {
-            return Ok(Removed::Absent);
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
+        if self.unreachable && self.flaw == Flaw::AbsentWhenUnreachable {
+            return Ok(RemoveOutcome::Absent);
         }
-        self.reach()?;
+        self.check_reachable()?;
         let key = self.key(path);
         let known = {
-            let mut things = self.place.lock().expect("a lock");
-            let machines = things
+            let mut state = self.backend.lock().expect("a lock");
+            let machines = state
                 .resources
                 .keys()
                 .any(|(owner, other)| *owner == key.0 && other.kind == ResourceKind::Machine);
-            if path.kind == ResourceKind::Network && machines && self.flaw != Flaw::PullsTheRug {
-                return Err(self.fail(FailureClass::NotReady, "machines are still in it"));
+            if path.kind == ResourceKind::Network && machines && self.flaw != Flaw::RemovesNetworkInUse {
+                return Err(self.fail(FailureClass::NotReady, "the network still has machines"));
             }
-            let known = things.resources.get_mut(&key);
-            if known.as_ref().is_some_and(|thing| !thing.seen.ready) && self.flaw == Flaw::SticksHalf {
-                return Err(self.fail(FailureClass::Invalid, "something of it sticks"));
+            let known = state.resources.get_mut(&key);
+            if known.as_ref().is_some_and(|stored| !stored.observed.ready)
+                && self.flaw == Flaw::StuckAfterPartialRemove
+            {
+                return Err(self.fail(FailureClass::Invalid, "a partly removed resource exists"));
             }
-            known.map(|thing| thing.seen.ready = false).is_some()
+            known.map(|stored| stored.observed.ready = false).is_some()
         };
         if !known {
             return match self.flaw {
-                Flaw::RemoveFails => Err(self.fail(FailureClass::Invalid, "there is no such thing")),
-                _ => Ok(Removed::Absent),
+                Flaw::RemoveFails => Err(self.fail(FailureClass::Invalid, "the resource does not exist")),
+                _ => Ok(RemoveOutcome::Absent),
             };
         }
-        tokio::time::sleep(self.slow).await;
-        let mut things = self.place.lock().expect("a lock");
-        things.resources.remove(&key);
+        tokio::time::sleep(self.latency).await;
+        let mut state = self.backend.lock().expect("a lock");
+        state.resources.remove(&key);
         if self.flaw == Flaw::RemovesAll {
-            things.resources.retain(|(_, other), _| other.kind != ResourceKind::Machine);
+            state.resources.retain(|(_, other), _| other.kind != ResourceKind::Machine);
         }
-        Ok(Removed::Removed)
+        Ok(RemoveOutcome::Removed)
     }
 
-    fn power(&self) -> Option<&dyn Power> {
+    fn power(&self) -> Option<&dyn PowerControl> {
         Some(self)
     }
 
     async fn preflight(&self, _machines: &[castrum_provider::MachineSpec]) -> Vec<Failure> {
         match self.flaw {
-            Flaw::NoRemedy => vec![self.fail(FailureClass::Denied, "not allowed")],
+            Flaw::NoHint => vec![self.fail(FailureClass::Denied, "not allowed")],
             _ => Vec::new(),
         }
     }
 }
 
 #[async_trait]
-impl Power for Memory {
+impl PowerControl for MemoryProvider {
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
         self.machine(machine, |machine| machine.power)
     }
 
-    async fn set(&self, machine: &ResourcePath, wanted: PowerState) -> Result<(), Failure> {
-        let limp = self.flaw == Flaw::Limp;
+    async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
+        let ignored = self.flaw == Flaw::IgnoresPowerSet;
         self.machine(machine, |machine| {
-            if !limp {
-                machine.power = wanted;
+            if !ignored {
+                machine.power = desired;
             }
         })
     }
@@ -310,80 +323,92 @@ impl Power for Memory {
     }
 }
 
-pub const ABOUT: About =
-    About { name: "memory", version: "7", validate: |_| castrum_provider::Validation::default() };
+pub const PROVIDER_INFO: ProviderMetadata =
+    ProviderMetadata { name: "memory", version: "7", validate: |_| castrum_provider::Validation::default() };
 
-/// Serves a place of memory on a pipe of memory, each time as a new life.
-pub struct Served {
-    pub place: Place,
+/// Serves the in-memory provider over an in-memory pipe, with a new server task for each launch.
+pub struct MemoryLauncher {
+    pub backend: SharedBackend,
     pub flaw: Flaw,
-    pub dark: bool,
-    pub slow: Duration,
+    pub unreachable: bool,
+    pub latency: Duration,
 }
 
-struct Serving(AbortHandle);
+struct ServerTask(AbortHandle);
 
 #[async_trait]
-impl Peer for Serving {
+impl ProcessHandle for ServerTask {
     fn kill(&mut self) {
         self.0.abort();
     }
 
-    async fn ended(&mut self) -> String {
+    async fn wait_for_exit(&mut self) -> String {
         "ended".to_owned()
     }
 }
 
 #[async_trait]
-impl Launch for Served {
+impl Launcher for MemoryLauncher {
     fn name(&self) -> &'static str {
         "memory"
     }
 
-    async fn launch(&self, _: &Told) -> Result<Line, Failure> {
-        let (place, flaw, dark, slow) = (Arc::clone(&self.place), self.flaw, self.dark, self.slow);
+    async fn launch(&self, _: &LogContext) -> Result<ProcessPipes, Failure> {
+        let (backend, flaw, unreachable, latency) =
+            (Arc::clone(&self.backend), self.flaw, self.unreachable, self.latency);
         let (ours, theirs) = tokio::io::duplex(64 * 1024);
         let (reader, writer) = tokio::io::split(theirs);
-        let make = async move |hello: Hello| Ok(Memory { flaw, dark, slow, ..Memory::new(&place, &hello) });
-        let serving = tokio::spawn(async move { drop(serve(ABOUT, make, reader, writer).await) });
+        let make = async move |hello: Hello| {
+            Ok(MemoryProvider { flaw, unreachable, latency, ..MemoryProvider::new(&backend, &hello) })
+        };
+        let serving = tokio::spawn(async move { drop(serve(PROVIDER_INFO, make, reader, writer).await) });
         let (reader, writer) = tokio::io::split(ours);
-        let peer = Box::new(Serving(serving.abort_handle()));
-        Ok(Line { reader: Box::new(reader), writer: Box::new(writer), peer })
+        let peer = Box::new(ServerTask(serving.abort_handle()));
+        Ok(ProcessPipes { reader: Box::new(reader), writer: Box::new(writer), handle: peer })
     }
 }
 
-/// A place of memory as a candidate: through the trait, or through the protocol.
-pub struct MemoryCandidate {
-    pub place: Place,
+/// Opens the in-memory provider for the conformance suite, in-process or over the protocol.
+pub struct MemoryFactory {
+    pub backend: SharedBackend,
     pub flaw: Flaw,
     pub served: bool,
 }
 
-impl MemoryCandidate {
+impl MemoryFactory {
     pub fn new(flaw: Flaw, served: bool) -> Self {
-        Self { place: Place::default(), flaw, served }
+        Self { backend: SharedBackend::default(), flaw, served }
     }
 
-    async fn opened(&self, cluster: &ClusterId, dark: bool) -> Result<Opened, Failure> {
+    async fn open_instance(
+        &self,
+        cluster: &ClusterId,
+        unreachable: bool,
+    ) -> Result<ProviderInstance, Failure> {
         let hello = hello(cluster.clone());
-        let (place, flaw, slow) = (Arc::clone(&self.place), self.flaw, Duration::from_millis(20));
+        let (backend, flaw, latency) = (Arc::clone(&self.backend), self.flaw, Duration::from_millis(20));
         if self.served {
-            let served = Served { place, flaw, dark, slow };
-            let provider = ProcessProvider::start(served, hello, Deadlines::default()).await?;
-            return Ok(Opened::process(provider));
+            let served = MemoryLauncher { backend, flaw, unreachable, latency };
+            let provider = ProcessProvider::start(served, hello, CallTimeouts::default()).await?;
+            return Ok(ProviderInstance::process(provider));
         }
-        Ok(Opened::here(Memory { flaw, dark, slow, ..Memory::new(&place, &hello) }))
+        Ok(ProviderInstance::in_process(MemoryProvider {
+            flaw,
+            unreachable,
+            latency,
+            ..MemoryProvider::new(&backend, &hello)
+        }))
     }
 }
 
 #[async_trait]
-impl Candidate for MemoryCandidate {
-    async fn open(&self, cluster: &ClusterId) -> Result<Opened, Failure> {
-        self.opened(cluster, false).await
+impl ProviderFactory for MemoryFactory {
+    async fn open(&self, cluster: &ClusterId) -> Result<ProviderInstance, Failure> {
+        self.open_instance(cluster, false).await
     }
 
-    async fn open_unreachable(&self, cluster: &ClusterId) -> Option<Result<Opened, Failure>> {
-        Some(self.opened(cluster, true).await)
+    async fn open_unreachable(&self, cluster: &ClusterId) -> Option<Result<ProviderInstance, Failure>> {
+        Some(self.open_instance(cluster, true).await)
     }
 }
 
@@ -391,14 +416,14 @@ pub fn hello(cluster: ClusterId) -> Hello {
     Hello::new(cluster, "here".parse().expect("a name"), BTreeMap::new())
 }
 
-pub fn ground() -> Ground {
+pub fn suite_config() -> SuiteConfig {
     let node = |name: &str| -> (NodeName, _) { (name.parse().expect("a name"), None) };
-    Ground {
+    SuiteConfig {
         site: "here".parse().expect("a name"),
         clusters: [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])],
         nodes: vec![node("check-1"), node("check-2")],
         zones: vec!["a".to_owned()],
         image: None,
-        patience: Duration::from_secs(20),
+        timeout: Duration::from_secs(20),
     }
 }

@@ -1,4 +1,4 @@
-//! The conversation that `providers/PROTOCOL.md` shows, played from both ends.
+//! Replays the example session in `docs/extending/provider-protocol.md` against the server and the client.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,17 +7,18 @@ use async_trait::async_trait;
 use castrum_model::names::{ClusterId, Role};
 use castrum_model::resource::Size;
 use castrum_provider::{
-    Attachments, BootData, Change, Deadlines, Failure, FailureClass, Hello, Launch, Line, MachineSpec, Peer,
-    PowerState, ProcessProvider, Provider, Removed, ResourceSpec, Told, Wanted, serve,
+    Attachments, CallTimeouts, Change, EnsureRequest, Failure, FailureClass, Hello, Launcher, LogContext,
+    MachineSpec, PowerState, ProcessHandle, ProcessPipes, ProcessProvider, Provider, RemoveOutcome,
+    ResourceSpec, UserData, serve,
 };
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use crate::memory::{ABOUT, Flaw, Memory, Place};
+use crate::memory::{Flaw, MemoryProvider, PROVIDER_INFO, SharedBackend};
 
-const DOCUMENT: &str = include_str!("../../../PROTOCOL.md");
+const DOCUMENT: &str = include_str!("../../../../docs/extending/provider-protocol.md");
 
-/// The messages of the document, each with whether it goes to the provider.
+/// The messages of the example session, each with whether it is sent to the provider.
 fn conversation() -> Vec<(bool, Value)> {
     let block = DOCUMENT.split("```json\n").nth(1).expect("the conversation");
     let lines = block.split("```").next().expect("its end").lines();
@@ -27,7 +28,7 @@ fn conversation() -> Vec<(bool, Value)> {
     lines.map(message).collect()
 }
 
-fn machine() -> Wanted {
+fn machine() -> EnsureRequest {
     let spec = ResourceSpec::Machine(Box::new(MachineSpec {
         node: "agents-1".parse().expect("a name"),
         role: Role::Agent,
@@ -40,8 +41,8 @@ fn machine() -> Wanted {
         attached: Attachments::default(),
         settings: [].into(),
     }));
-    let boot_data = Some(BootData::new("#cloud-config\n".to_owned()));
-    Wanted { path: "here/machine/agents-1".parse().expect("a path"), spec, boot_data }
+    let user_data = Some(UserData::new("#cloud-config\n".to_owned()));
+    EnsureRequest { path: "here/machine/agents-1".parse().expect("a path"), spec, user_data }
 }
 
 fn hello() -> Hello {
@@ -49,16 +50,20 @@ fn hello() -> Hello {
     Hello { settings, ..crate::memory::hello(ClusterId::from_bytes([7; 6])) }
 }
 
-/// A provider of memory behind a pipe: its lines go out by the first, its answers come in by the second.
-fn served(slow: Duration) -> (impl AsyncWriteExt + Unpin, impl AsyncBufReadExt + Unpin, Place) {
-    let place = Place::default();
+/// Serves the in-memory provider. Returns the request writer, the response reader and the backend.
+fn start_server(
+    latency: Duration,
+) -> (impl AsyncWriteExt + Unpin, impl AsyncBufReadExt + Unpin, SharedBackend) {
+    let backend = SharedBackend::default();
     let (ours, theirs) = tokio::io::duplex(1024 * 1024);
     let (reader, writer) = tokio::io::split(theirs);
-    let of = Arc::clone(&place);
-    let make = async move |hello: Hello| Ok(Memory { slow, flaw: Flaw::None, ..Memory::new(&of, &hello) });
-    tokio::spawn(async move { drop(serve(ABOUT, make, reader, writer).await) });
+    let shared = Arc::clone(&backend);
+    let make = async move |hello: Hello| {
+        Ok(MemoryProvider { latency, flaw: Flaw::None, ..MemoryProvider::new(&shared, &hello) })
+    };
+    tokio::spawn(async move { drop(serve(PROVIDER_INFO, make, reader, writer).await) });
     let (reader, writer) = tokio::io::split(ours);
-    (writer, BufReader::new(reader), place)
+    (writer, BufReader::new(reader), backend)
 }
 
 async fn read(reader: &mut (impl AsyncBufReadExt + Unpin)) -> Option<Value> {
@@ -67,161 +72,167 @@ async fn read(reader: &mut (impl AsyncBufReadExt + Unpin)) -> Option<Value> {
     (!line.is_empty()).then(|| serde_json::from_str(&line).expect("JSON"))
 }
 
-async fn say(writer: &mut (impl AsyncWriteExt + Unpin), message: &str) {
+async fn send(writer: &mut (impl AsyncWriteExt + Unpin), message: &str) {
     writer.write_all(format!("{message}\n").as_bytes()).await.expect("written");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_conversation_in_the_documentation_takes_place() {
-    let (mut writer, mut reader, _) = served(Duration::ZERO);
+async fn server_matches_the_documented_session() {
+    let (mut writer, mut reader, _) = start_server(Duration::ZERO);
     for (to_provider, message) in conversation() {
         if to_provider {
-            say(&mut writer, &message.to_string()).await;
+            send(&mut writer, &message.to_string()).await;
         } else {
             assert_eq!(read(&mut reader).await, Some(message));
         }
     }
-    assert_eq!(read(&mut reader).await, None, "it ends when it is asked to");
+    assert_eq!(read(&mut reader).await, None, "the server exits on `shutdown`");
 }
 
-/// Takes down what is said, and answers as the document does.
-struct Scribe(Arc<Mutex<Vec<Value>>>);
+/// A fake provider that records requests and replays the documented responses.
+struct RecordingProvider(Arc<Mutex<Vec<Value>>>);
 
-struct Nothing;
+struct NoopHandle;
 
 #[async_trait]
-impl Peer for Nothing {
+impl ProcessHandle for NoopHandle {
     fn kill(&mut self) {}
 
-    async fn ended(&mut self) -> String {
+    async fn wait_for_exit(&mut self) -> String {
         "ended".to_owned()
     }
 }
 
 #[async_trait]
-impl Launch for Scribe {
+impl Launcher for RecordingProvider {
     fn name(&self) -> &'static str {
         "memory"
     }
 
-    async fn launch(&self, _: &Told) -> Result<Line, Failure> {
+    async fn launch(&self, _: &LogContext) -> Result<ProcessPipes, Failure> {
         let (ours, theirs) = tokio::io::duplex(1024 * 1024);
-        let heard = Arc::clone(&self.0);
+        let received = Arc::clone(&self.0);
         tokio::spawn(async move {
             let (reader, mut writer) = tokio::io::split(theirs);
             let mut reader = BufReader::new(reader);
             let mut script = conversation().into_iter().peekable();
             while let Some(message) = read(&mut reader).await {
-                heard.lock().expect("a lock").push(message);
+                received.lock().expect("a lock").push(message);
                 script.next();
-                while let Some((_, answer)) = script.next_if(|(to_provider, _)| !to_provider) {
-                    say(&mut writer, &answer.to_string()).await;
+                while let Some((_, response)) = script.next_if(|(to_provider, _)| !to_provider) {
+                    send(&mut writer, &response.to_string()).await;
                 }
             }
         });
         let (reader, writer) = tokio::io::split(ours);
-        Ok(Line { reader: Box::new(reader), writer: Box::new(writer), peer: Box::new(Nothing) })
+        Ok(ProcessPipes { reader: Box::new(reader), writer: Box::new(writer), handle: Box::new(NoopHandle) })
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn castrum_says_what_the_documentation_says() {
-    let heard = Arc::default();
-    let provider = ProcessProvider::start(Scribe(Arc::clone(&heard)), hello(), Deadlines::default())
-        .await
-        .expect("a provider");
-    assert_eq!((provider.version(), provider.abilities().provider.as_str()), ("7", "memory"));
-    let (wanted, absent) = (machine(), "here/machine/agents-9".parse().expect("a path"));
+async fn client_matches_the_documented_session() {
+    let received = Arc::default();
+    let provider =
+        ProcessProvider::start(RecordingProvider(Arc::clone(&received)), hello(), CallTimeouts::default())
+            .await
+            .expect("a provider");
+    assert_eq!((provider.version(), provider.capabilities().provider.as_str()), ("7", "memory"));
+    let (request, absent) = (machine(), "here/machine/agents-9".parse().expect("a path"));
     assert!(provider.preflight(&[]).await.is_empty());
-    assert!(provider.observe().await.blind.is_empty());
-    let made = provider.ensure(&wanted).await.expect("made");
-    assert_eq!((made.change, made.seen.spec), (Change::Created, Some(wanted.spec.digest())));
+    assert!(provider.observe().await.unobserved.is_empty());
+    let created = provider.ensure(&request).await.expect("created");
+    assert_eq!((created.change, created.resource.spec), (Change::Created, Some(request.spec.digest())));
     let power = provider.power().expect("power");
-    assert_eq!(power.state(&wanted.path).await, Ok(PowerState::On));
-    assert_eq!(power.set(&wanted.path, PowerState::Off).await, Ok(()));
+    assert_eq!(power.state(&request.path).await, Ok(PowerState::On));
+    assert_eq!(power.set(&request.path, PowerState::Off).await, Ok(()));
     assert_eq!(power.kill(&absent).await.expect_err("no machine").class, FailureClass::Invalid);
-    assert_eq!(provider.remove(&wanted.path).await, Ok(Removed::Removed));
+    assert_eq!(provider.remove(&request.path).await, Ok(RemoveOutcome::Removed));
     provider.shutdown().await;
-    let said = conversation().into_iter().filter(|(to_provider, _)| *to_provider).map(|(_, said)| said);
-    // Nothing was cancelled here: that line of the document is played by the other test.
-    let said: Vec<Value> = said.filter(|said| said["say"] != "cancel").collect();
-    assert_eq!(*heard.lock().expect("a lock"), said);
+    let expected =
+        conversation().into_iter().filter(|(to_provider, _)| *to_provider).map(|(_, expected)| expected);
+    // This test cancels no call. The server test covers the `cancel` line.
+    let expected: Vec<Value> = expected.filter(|expected| expected["type"] != "cancel").collect();
+    assert_eq!(*received.lock().expect("a lock"), expected);
 }
 
-const HELLO: &str = r#"{"say":"hello","contract":1,"cluster":"070707070707","site":"here","more":[1]}"#;
+const HELLO: &str = r#"{"type":"hello","contract":1,"cluster":"070707070707","site":"here","more":[1]}"#;
 
 #[tokio::test(start_paused = true)]
-async fn calls_are_answered_as_they_are_done_and_not_in_their_order() {
-    let (mut writer, mut reader, _) = served(Duration::from_secs(5));
-    say(&mut writer, HELLO).await;
-    assert_eq!(read(&mut reader).await.expect("a welcome")["say"], "hello");
+async fn responses_are_sent_in_completion_order() {
+    let (mut writer, mut reader, _) = start_server(Duration::from_secs(5));
+    send(&mut writer, HELLO).await;
+    assert_eq!(read(&mut reader).await.expect("a hello response")["type"], "hello");
     let ensure = conversation().remove(6).1;
-    say(&mut writer, &ensure.to_string()).await;
-    say(&mut writer, r#"{"say":"call","id":8,"deadline_ms":10,"verb":"preflight"}"#).await;
+    send(&mut writer, &ensure.to_string()).await;
+    send(&mut writer, r#"{"type":"call","id":8,"deadline_ms":10,"method":"preflight"}"#).await;
     assert_eq!(read(&mut reader).await.expect("the later call")["id"], 8);
     assert_eq!(read(&mut reader).await.expect("the earlier call")["id"], 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn deadlines_and_cancels_drop_the_work() {
-    let (mut writer, mut reader, place) = served(Duration::from_secs(5));
-    say(&mut writer, HELLO).await;
-    read(&mut reader).await.expect("a welcome");
+async fn deadline_and_cancel_abort_a_running_call() {
+    let (mut writer, mut reader, backend) = start_server(Duration::from_secs(5));
+    send(&mut writer, HELLO).await;
+    read(&mut reader).await.expect("a hello response");
     let mut late = conversation().remove(6).1;
     late["deadline_ms"] = 100.into();
-    say(&mut writer, &late.to_string()).await;
-    let answer = read(&mut reader).await.expect("an answer");
-    assert_eq!((&answer["say"], &answer["failure"]["class"]), (&"failure".into(), &"transient".into()));
+    send(&mut writer, &late.to_string()).await;
+    let response = read(&mut reader).await.expect("a response");
+    assert_eq!((&response["type"], &response["failure"]["class"]), (&"failure".into(), &"transient".into()));
     (late["id"], late["deadline_ms"]) = (4.into(), 60_000.into());
-    say(&mut writer, &late.to_string()).await;
+    send(&mut writer, &late.to_string()).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    say(&mut writer, r#"{"say":"cancel","id":4}"#).await;
+    send(&mut writer, r#"{"type":"cancel","id":4}"#).await;
     tokio::time::sleep(Duration::from_mins(1)).await;
-    say(&mut writer, r#"{"say":"call","id":5,"deadline_ms":9000,"verb":"observe"}"#).await;
-    let answer = read(&mut reader).await.expect("an answer");
-    assert_eq!(answer["id"], 5, "what was cancelled is not answered");
-    let seen = &answer["result"]["seen"]["here/machine/agents-1"];
-    assert_eq!(seen["ready"], false, "it was dropped in the middle, twice");
-    drop(place);
+    send(&mut writer, r#"{"type":"call","id":5,"deadline_ms":9000,"method":"observe"}"#).await;
+    let response = read(&mut reader).await.expect("a response");
+    assert_eq!(response["id"], 5, "a cancelled call gets no response");
+    let resource = &response["result"]["resources"]["here/machine/agents-1"];
+    assert_eq!(resource["ready"], false, "both `ensure` calls were aborted before completion");
+    drop(backend);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_not_known_is_left_out_and_what_is_wrong_is_refused() {
-    let (mut writer, mut reader, _) = served(Duration::ZERO);
-    say(&mut writer, HELLO).await;
-    read(&mut reader).await.expect("a welcome");
-    for left_out in [r#"{"say":"sing"}"#, "no JSON", "[]", "7", r#"{"say":"cancel","id":99}"#, "{}"] {
-        say(&mut writer, left_out).await;
+async fn unknown_messages_are_ignored_and_invalid_calls_are_rejected() {
+    let (mut writer, mut reader, _) = start_server(Duration::ZERO);
+    send(&mut writer, HELLO).await;
+    read(&mut reader).await.expect("a hello response");
+    for ignored in [r#"{"type":"sing"}"#, "no JSON", "[]", "7", r#"{"type":"cancel","id":99}"#, "{}"] {
+        send(&mut writer, ignored).await;
     }
     let mut unknown = conversation().remove(6).1;
-    unknown["wanted"]["spec"]["colour"] = "red".into();
+    unknown["request"]["spec"]["colour"] = "red".into();
     unknown["id"] = 1.into();
-    say(&mut writer, &unknown.to_string()).await;
-    let answer = read(&mut reader).await.expect("an answer");
-    assert_eq!(answer["result"]["change"], "created", "a field that is not known is left out");
-    unknown["wanted"]["digest"] = "0".repeat(64).into();
+    send(&mut writer, &unknown.to_string()).await;
+    let response = read(&mut reader).await.expect("a response");
+    assert_eq!(response["result"]["change"], "created", "an unknown field is ignored");
+    unknown["request"]["digest"] = "0".repeat(64).into();
     for (changed, class) in [
         (unknown, "unsupported"),
-        (serde_json::json!({ "verb": "conjure" }), "unsupported"),
-        (serde_json::json!({ "verb": "remove", "path": "nonsense" }), "invalid"),
-        (serde_json::json!({ "verb": "ensure", "wanted": { "boot_data": "canary" } }), "invalid"),
+        (serde_json::json!({ "method": "conjure" }), "unsupported"),
+        (serde_json::json!({ "method": "remove", "path": "nonsense" }), "invalid"),
+        (serde_json::json!({ "method": "ensure", "request": { "user_data": "canary" } }), "invalid"),
     ] {
-        let mut call = serde_json::json!({ "say": "call", "deadline_ms": 1000 });
+        let mut call = serde_json::json!({ "type": "call", "deadline_ms": 1000 });
         call.as_object_mut().expect("an object").extend(changed.as_object().expect("an object").clone());
         call["id"] = 2.into();
-        say(&mut writer, &call.to_string()).await;
-        let answer = read(&mut reader).await.expect("an answer");
-        assert_eq!((&answer["id"], &answer["failure"]["class"]), (&2.into(), &class.into()), "{answer}");
-        assert!(!answer.to_string().contains("canary"));
+        send(&mut writer, &call.to_string()).await;
+        let response = read(&mut reader).await.expect("a response");
+        assert_eq!(
+            (&response["id"], &response["failure"]["class"]),
+            (&2.into(), &class.into()),
+            "{response}"
+        );
+        assert!(!response.to_string().contains("canary"));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_version_of_the_contract_is_refused_with_both_numbers() {
-    let (mut writer, mut reader, _) = served(Duration::ZERO);
-    say(&mut writer, &HELLO.replace("\"contract\":1", "\"contract\":2")).await;
-    let refused = read(&mut reader).await.expect("an answer");
-    assert_eq!((&refused["say"], &refused["failure"]["class"]), (&"refuse".into(), &"unsupported".into()));
+async fn contract_version_mismatch_error_names_both_versions() {
+    let (mut writer, mut reader, _) = start_server(Duration::ZERO);
+    send(&mut writer, &HELLO.replace("\"contract\":1", "\"contract\":2")).await;
+    let refused = read(&mut reader).await.expect("a response");
+    assert_eq!((&refused["type"], &refused["failure"]["class"]), (&"reject".into(), &"unsupported".into()));
     let message = refused["failure"]["message"].as_str().expect("a text");
     assert!(message.contains("version 1") && message.contains("version 2"), "{message}");
     assert_eq!(read(&mut reader).await, None);

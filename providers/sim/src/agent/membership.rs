@@ -3,88 +3,105 @@
 use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Role};
 
-use super::Scene;
-use crate::audit::{Happened, Joining};
-use crate::quorum::{Bench, Member};
+use super::NodeContext;
+use crate::audit::{JoinMode, SimEventKind};
+use crate::quorum::{MemberId, Quorum};
 
-impl Scene<'_> {
-    /// A master is a member of what has no membership of its own as soon as it runs that.
-    pub(super) fn sits(
+impl NodeContext<'_> {
+    /// Updates the quorum of a component without join calls, such as etcd. A master is a member as soon as it
+    /// runs the component.
+    pub(super) fn update_quorum(
         &mut self,
         manifest: &Manifest,
         component: &ComponentName,
-        change: impl FnOnce(&mut Bench, Member),
+        change: impl FnOnce(&mut Quorum, MemberId),
     ) {
-        let of = manifest.components.iter().find(|c| c.name == *component);
-        let address = self.place.address_of(&self.node.machine);
+        let spec = manifest.components.iter().find(|c| c.name == *component);
+        let address = self.resources.address_of(&self.node.machine);
         if let (Role::Master, Some(None), Some(address)) =
-            (self.node.role, of.map(|c| c.membership.as_ref()), address)
+            (self.node.role, spec.map(|c| c.membership.as_ref()), address)
         {
-            let bench = self.around.benches.entry(component.clone()).or_default();
-            change(bench, (self.name.clone(), address));
+            let quorum = self.peers.quorums.entry(component.clone()).or_default();
+            change(quorum, (self.name.clone(), address));
         }
     }
 
-    /// What has a membership begins anew on this node: nobody else is a member of what it is now.
-    pub(super) fn restored(&mut self, component: &ComponentName) {
+    /// Restores a component with a membership. This node becomes the only member of the restored cluster.
+    pub(super) fn apply_restore(&mut self, component: &ComponentName) {
         let manifest = self.node.core.manifest();
-        let of = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
-        if of.is_some_and(|component| component.membership.is_some()) {
-            // The backup is older than all that stood on it.
-            let above = manifest.iter().flat_map(|manifest| manifest.founded_on(component));
-            for gone in above.chain([component]) {
-                self.around.members.remove(gone);
-                self.around.founders.remove(gone);
+        let spec = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
+        if spec.is_some_and(|component| component.membership.is_some()) {
+            // The backup predates the nested memberships, so they are lost too.
+            let nested = manifest.iter().flat_map(|manifest| manifest.dependents_with_membership(component));
+            for gone in nested.chain([component]) {
+                self.peers.members.remove(gone);
+                self.peers.bootstrap_nodes.remove(gone);
             }
-            self.joined(component);
+            self.apply_join(component);
         }
     }
 
-    pub(super) fn joined(&mut self, component: &ComponentName) {
+    pub(super) fn apply_join(&mut self, component: &ComponentName) {
         let manifest = self.node.core.manifest();
-        let of = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
-        // What was begun by a manifest before this one had the founder that there is, which this one may not know.
-        let through = |c: &ComponentManifest| {
-            c.membership.as_ref().is_some_and(|m| m.facts_from.is_some() || m.calls.is_empty())
+        let spec = manifest.and_then(|m| m.components.iter().find(|c| c.name == *component));
+        // If the component has left the manifest since the join began, assume that the node joined through
+        // the existing bootstrap node.
+        let joins_existing = |c: &ComponentManifest| {
+            c.membership.as_ref().is_some_and(|m| m.outputs_from.is_some() || m.calls.is_empty())
         };
-        let joined = of.map_or_else(|| self.around.founders.contains_key(component), |c| through(c));
-        let how = if joined { Joining::Joined } else { Joining::Founded };
-        // Within something that all are members of, whoever founds it once more finds it there.
-        let within = manifest.is_some_and(|manifest| {
-            let mut below = manifest.components.iter().filter(|below| below.membership.is_some());
-            below.any(|below| manifest.founded_on(&below.name).any(|above| above == component))
+        let joined =
+            spec.map_or_else(|| self.peers.bootstrap_nodes.contains_key(component), |c| joins_existing(c));
+        let how = if joined { JoinMode::Joined } else { JoinMode::Bootstrapped };
+        // A nested cluster is shared by all members of the outer one, so a second bootstrap finds the
+        // existing cluster.
+        let is_nested = manifest.is_some_and(|manifest| {
+            let mut outer = manifest.components.iter().filter(|outer| outer.membership.is_some());
+            outer.any(|outer| {
+                manifest.dependents_with_membership(&outer.name).any(|nested| nested == component)
+            })
         });
-        if how == Joining::Founded {
-            let founders = self.around.founders.entry(component.clone()).or_default();
-            // Whoever is asked twice while it founds finds there what it has founded.
-            if (!within || founders.is_empty()) && !founders.contains(self.name) {
-                founders.push(self.name.clone());
+        if how == JoinMode::Bootstrapped {
+            let bootstrap_nodes = self.peers.bootstrap_nodes.entry(component.clone()).or_default();
+            // A repeated bootstrap on the same node finds the cluster that it already created.
+            if (!is_nested || bootstrap_nodes.is_empty()) && !bootstrap_nodes.contains(self.name) {
+                bootstrap_nodes.push(self.name.clone());
             }
         }
-        if !self.node.trouble.unreachable {
-            self.around.members.entry(component.clone()).or_default().insert(self.name.clone());
+        if !self.node.faults.unreachable {
+            self.peers.members.entry(component.clone()).or_default().insert(self.name.clone());
         }
-        self.note(|| Happened::Joined(component.clone(), how));
+        self.log_event(|| SimEventKind::Joined(component.clone(), how));
     }
 
     /// The node leaves a component's cluster, and every cluster inside it.
-    pub(super) fn left(&mut self, component: &ComponentName) {
-        self.around.members.entry(component.clone()).or_default().remove(self.name);
-        for nested in
-            self.node.core.manifest().into_iter().flat_map(|manifest| manifest.founded_on(component))
+    pub(super) fn apply_leave(&mut self, component: &ComponentName) {
+        self.peers.members.entry(component.clone()).or_default().remove(self.name);
+        for nested in self
+            .node
+            .core
+            .manifest()
+            .into_iter()
+            .flat_map(|manifest| manifest.dependents_with_membership(component))
         {
-            self.around.members.entry(nested.clone()).or_default().remove(self.name);
-            self.around.founders.entry(nested.clone()).or_default().retain(|node| node != self.name);
+            self.peers.members.entry(nested.clone()).or_default().remove(self.name);
+            self.peers.bootstrap_nodes.entry(nested.clone()).or_default().retain(|node| node != self.name);
         }
     }
 
-    /// The node has done what it was asked for.
-    pub(super) fn seated(&mut self, manifest: &Manifest, component: &ComponentName) {
-        if let Some(order) = manifest.orders.get(component).cloned() {
-            if let Some(bench) = self.around.benches.get_mut(component) {
-                bench.change(&order);
+    /// Applies a completed member operation to the component's quorum.
+    pub(super) fn apply_member_operation(&mut self, manifest: &Manifest, component: &ComponentName) {
+        if let Some(operation) = manifest.member_operations.get(component).cloned() {
+            if let Some(quorum) = self.peers.quorums.get_mut(component) {
+                quorum.change(&operation);
             }
-            self.note(|| Happened::Seated(component.clone(), order.what, order.node, order.address));
+            self.log_event(|| {
+                SimEventKind::MembersChanged(
+                    component.clone(),
+                    operation.kind,
+                    operation.node,
+                    operation.address,
+                )
+            });
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Reading settings key by key, with every finding at its place and the close word for a wrong one.
+//! Reads settings key by key. Collects every problem with its path, and suggests corrections for unknown
+//! keys.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,60 +16,65 @@ pub(super) struct Reader<'a> {
     path: String,
     values: BTreeMap<&'a str, &'a Value>,
     known: Vec<&'static str>,
-    findings: &'a RefCell<Vec<SettingProblem>>,
+    problems: &'a RefCell<Vec<SettingProblem>>,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn top(
         settings: &'a BTreeMap<String, Value>,
-        findings: &'a RefCell<Vec<SettingProblem>>,
+        problems: &'a RefCell<Vec<SettingProblem>>,
     ) -> Self {
         let values = settings.iter().map(|(key, value)| (key.as_str(), value)).collect();
-        Self { path: "settings".to_owned(), values, known: Vec::new(), findings }
+        Self { path: "settings".to_owned(), values, known: Vec::new(), problems }
     }
 
-    /// Says that something is wrong here.
-    pub(super) fn say(&self, text: &str) {
+    /// Reports a problem with this map.
+    pub(super) fn report_map(&self, text: &str) {
         self.report(&self.path, text);
     }
 
-    fn say_of(&self, key: &str, text: &str) {
+    fn report_key(&self, key: &str, text: &str) {
         self.report(&format!("{}.{key}", self.path), text);
     }
 
     fn report(&self, path: &str, text: &str) {
-        self.findings.borrow_mut().push(SettingProblem {
+        self.problems.borrow_mut().push(SettingProblem {
             path: path.split('.').skip(1).map(str::to_owned).collect(),
             message: format!("{path}: {text}"),
             hint: None,
         });
     }
 
-    /// The value of a key, which is known from now on.
+    /// Removes and returns the value of `key`, and marks the key as known.
     pub(super) fn take(&mut self, key: &'static str) -> Option<&'a Value> {
         self.known.push(key);
         self.values.remove(key)
     }
 
-    /// Says of every key left that it is not known.
-    pub(super) fn rest(&mut self) {
+    /// Reports every remaining key as unknown.
+    pub(super) fn report_unknown_keys(&mut self) {
         for key in std::mem::take(&mut self.values).into_keys() {
             let hint = did_you_mean(key, self.known.iter().copied());
             let hint = hint.map_or_else(String::new, |hint| format!("; {hint}"));
-            self.say_of(key, &format!("there is no such setting{hint}"));
+            self.report_key(key, &format!("there is no such setting{hint}"));
         }
     }
 
-    fn read<T>(&mut self, key: &'static str, expected: &str, of: impl Fn(&Value) -> Option<T>) -> Option<T> {
+    fn read<T>(
+        &mut self,
+        key: &'static str,
+        expected: &str,
+        parse: impl Fn(&Value) -> Option<T>,
+    ) -> Option<T> {
         let value = self.take(key)?;
-        let read = of(value);
+        let read = parse(value);
         if read.is_none() {
-            self.say_of(key, &format!("{expected} is expected, not `{value}`"));
+            self.report_key(key, &format!("expected {expected}, found `{value}`"));
         }
         read
     }
 
-    pub(super) fn whole(&mut self, key: &'static str) -> Option<u64> {
+    pub(super) fn integer(&mut self, key: &'static str) -> Option<u64> {
         self.read(key, "a whole number", Value::as_u64)
     }
 
@@ -77,11 +83,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn text(&mut self, key: &'static str) -> Option<String> {
-        self.read(key, "a text", |value| value.as_str().map(str::to_owned))
+        self.read(key, "a string", |value| value.as_str().map(str::to_owned))
     }
 
     pub(super) fn positive(&mut self, key: &'static str) -> Option<f64> {
-        self.read(key, "a number larger than 0", |value| value.as_f64().filter(|n| *n > 0.0))
+        self.read(key, "a number greater than 0", |value| value.as_f64().filter(|n| *n > 0.0))
     }
 
     pub(super) fn probability(&mut self, key: &'static str) -> Option<f64> {
@@ -89,10 +95,10 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn range(&mut self, key: &'static str) -> Option<Range> {
-        self.read(key, "milliseconds, or `[shortest, longest]`,", range)
+        self.read(key, "milliseconds or `[min, max]`", range)
     }
 
-    /// The range at a key that may also hold a map; `None` if it does.
+    /// The range at `key`; `None` if the key is missing or holds a map.
     pub(super) fn range_if_flat(&mut self, key: &'static str) -> Option<Range> {
         if self.values.get(key).is_none_or(|value| value.is_object()) {
             return None;
@@ -101,38 +107,38 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn list<T: FromStr + Ord>(&mut self, key: &'static str) -> BTreeSet<T> {
-        let of = |value: &Value| {
+        let parse = |value: &Value| {
             let items = value.as_array()?;
             items.iter().map(|item| item.as_str()?.parse().ok()).collect::<Option<BTreeSet<T>>>()
         };
-        self.read(key, "a list of names", of).unwrap_or_default()
+        self.read(key, "a list of names", parse).unwrap_or_default()
     }
 
-    /// The map at a key.
-    pub(super) fn within(&mut self, key: &'static str) -> Option<Self> {
+    /// A reader for the map at `key`.
+    pub(super) fn nested(&mut self, key: &'static str) -> Option<Self> {
         let value = self.take(key)?;
         let Some(map) = value.as_object() else {
-            self.say_of(key, &format!("a map is expected, not `{value}`"));
+            self.report_key(key, &format!("expected a map, found `{value}`"));
             return None;
         };
         let values = map.iter().map(|(key, value)| (key.as_str(), value)).collect();
         let path = format!("{}.{key}", self.path);
-        Some(Self { path, values, known: Vec::new(), findings: self.findings })
+        Some(Self { path, values, known: Vec::new(), problems: self.problems })
     }
 
-    /// The maps at a key, each below a name of its own.
+    /// A reader for each entry of the map at `key`, with the entry's parsed name.
     pub(super) fn named<T: FromStr + Ord>(&mut self, key: &'static str) -> Vec<(T, Self)> {
-        let Some(within) = self.within(key) else { return Vec::new() };
+        let Some(parent) = self.nested(key) else { return Vec::new() };
         let mut all = Vec::new();
-        for (name, value) in &within.values {
+        for (name, value) in &parent.values {
             match (name.parse(), value.as_object()) {
                 (Ok(parsed), Some(map)) => {
                     let values = map.iter().map(|(key, value)| (key.as_str(), value)).collect();
-                    let path = format!("{}.{name}", within.path);
-                    all.push((parsed, Self { path, values, known: Vec::new(), findings: self.findings }));
+                    let path = format!("{}.{name}", parent.path);
+                    all.push((parsed, Self { path, values, known: Vec::new(), problems: self.problems }));
                 }
-                (Err(_), _) => within.say_of(name, "this is not a name"),
-                (_, None) => within.say_of(name, &format!("a map is expected, not `{value}`")),
+                (Err(_), _) => parent.report_key(name, "not a valid name"),
+                (_, None) => parent.report_key(name, &format!("expected a map, found `{value}`")),
             }
         }
         all

@@ -1,14 +1,15 @@
-# Prints what stands against a node, one lack a line. Arguments: the cluster, then ports as `tcp:2379` and signs of conflicts as `unit:x.service`.
+# Prints one preflight failure per line. Arguments: the cluster, then ports such as `tcp:2379` and conflict signs such
+# as `unit:x.service`.
 [ -d /run/systemd/system ] || echo systemd
 [ "$(uname -s)" = Linux ] || echo linux
 cluster=$1
 shift
-# On a machine that is ours already it is the platform that listens.
+# On a machine that this cluster already owns, its own components use the ports.
 if grep -qs "^castrum-cluster=$cluster\$" /etc/castrum/owner; then exit 0; fi
 # The claim refuses a machine of another cluster, with a better message than these.
 if [ ! -e /etc/castrum/owner ]; then
     find_conflicts "$@"
-    # A release deletes these paths, so they must hold nothing of the owner's.
+    # Releasing the host deletes these paths, so they must not contain existing files.
     find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null
 fi
 for port; do

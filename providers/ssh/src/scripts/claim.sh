@@ -1,4 +1,4 @@
-# claim CLUSTER RESOURCE SPEC NOW: writes the owner label unless there is one. Prints what was done, then the label.
+# claim CLUSTER RESOURCE SPEC NOW: writes the owner label unless one exists. Prints the outcome, then the label.
 set -eu
 owner=/etc/castrum/owner
 mkdir -p /etc/castrum
@@ -10,7 +10,7 @@ label() {
 }
 has() { grep -qxF "$1" "$owner"; }
 
-# What a release has to leave or to put back, noted while nothing of ours has been there.
+# Record the host's original state, so that release.sh can preserve or restore it.
 if [ ! -e "$owner" ]; then
     {
         echo "forward=$(cat /proc/sys/net/ipv4/ip_forward)"
@@ -23,11 +23,11 @@ if [ ! -e "$owner" ]; then
 fi
 
 label "$1" "$2" "$3" "$4"
-# A hard link is made whole or not at all, and never over another label: of two who come at once, one wins.
+# Creating a hard link is atomic and never overwrites a label, so only one of two concurrent claims succeeds.
 if ln -T "$draft" "$owner" 2>/dev/null; then
     echo created
 elif [ ! -e "$owner" ]; then
-    echo "cannot make $owner" >&2
+    echo "failed to create $owner" >&2
     exit 1
 elif has "castrum-cluster=$1" && has "castrum-resource=$2"; then
     if has "spec=$3"; then

@@ -1,5 +1,5 @@
-# release CLUSTER RESOURCE: removes everything of Castrum, and the owner label last, so that a release that was
-# interrupted is found and finished. Prints what was done; after a refusal also the label.
+# release CLUSTER RESOURCE: removes Castrum from the host. The owner label is removed last, so that an interrupted
+# release can be resumed. Prints the outcome, and after a refusal also the label.
 set -u
 owner=/etc/castrum/owner
 ours='^/(opt|var/lib|run|var/log)/castrum(/|$)'
@@ -16,7 +16,7 @@ fi
 
 if [ -d /run/systemd/system ]; then
     units=$(systemctl list-units --all --plain --no-legend --full 'castrum-*' | awk '{print $1}')
-    # Splitting is meant: unit names have no spaces.
+    # Word splitting is intended: unit names have no spaces.
     [ -z "$units" ] || systemctl stop $units </dev/null
 fi
 rm -rf /etc/systemd/system/castrum-* /etc/systemd/system/*.wants/castrum-* /run/systemd/system/castrum-*
@@ -25,8 +25,8 @@ if [ -d /run/systemd/system ]; then
     systemctl reset-failed 'castrum-*' </dev/null 2>/dev/null
 fi
 
-# What outlived its unit: programs that run from our folders, and containers, whose root is a mount from them. Where
-# that mount comes from says nothing about processes that share the machine's own root: it may be anything.
+# Kill processes that outlived their units: executables in Castrum's directories, and containers whose root is mounted
+# from those directories. Processes that share the host's root are never treated as containers.
 root=$(stat -Lc %d:%i /)
 is_container() {
     [ "$(stat -Lc %d:%i "$1/root" 2>/dev/null || echo "$root")" != "$root" ] &&
@@ -46,8 +46,8 @@ for attempt in 1 2 3 4 5 6 7 8 9 10; do
     sleep 0.2
 done
 
-# What the engine of containers leaves when it ends, wherever its own folders are: bridges, rules for packets, that
-# packets are forwarded, a key, names of peers, sockets. Of these only what the claim did not find there before.
+# Clean up after Docker: bridges, iptables rules, IP forwarding, and its key, state and sockets outside Castrum's
+# directories. Anything that existed before the claim is preserved.
 before() { sed -n "s/^$1=//p" /etc/castrum/before 2>/dev/null; }
 is_new() { [ -n "$(before links)" ] && ! before "$1" | tr ' ' '\n' | grep -qxF "$2"; }
 new_links() {
@@ -62,9 +62,9 @@ tables() {
         "$engine/usr/sbin/xtables-nft-multi" "$@"
 }
 bridges='DOCKER|docker0|docker_gwbridge|br-[0-9a-f]{12}'
-# A container that asks for its own published port.
+# The rule that lets a container reach its own published port.
 hairpin='-s ([0-9./]+) -d \2 .*-j MASQUERADE'
-# The owner may have installed an engine since the claim. Ours has stopped by now, so a bound socket is theirs.
+# The host's owner may have installed Docker since the claim. Castrum's Docker has stopped, so a bound socket is theirs.
 other_engine_runs() { grep -qE ' (/var)?/run/docker\.sock$' /proc/net/unix; }
 if [ -e /opt/castrum/active/docker ] && ! other_engine_runs && new_links | grep -qxF docker0; then
     for table in filter nat; do
@@ -78,7 +78,7 @@ if [ -e /opt/castrum/active/docker ] && ! other_engine_runs && new_links | grep 
     done
     if [ "$(before forward)" = 0 ]; then
         echo 0 >/proc/sys/net/ipv4/ip_forward
-        # The engine closes the chain when it opens the way.
+        # Docker sets the FORWARD policy to DROP when it enables forwarding.
         tables iptables -P FORWARD ACCEPT </dev/null
     fi
     for link in $(new_links); do
@@ -87,37 +87,37 @@ if [ -e /opt/castrum/active/docker ] && ! other_engine_runs && new_links | grep 
 fi
 other_engine_installed() { other_engine_runs || command -v dockerd >/dev/null || command -v containerd >/dev/null; }
 if [ -e /opt/castrum/active/containerd ] && ! other_engine_installed; then
-    for folder in /etc/docker /var/lib/docker /run/docker /run/containerd; do
-        ! is_new folders "$folder" || rm -rf --one-file-system "$folder"
+    for directory in /etc/docker /var/lib/docker /run/docker /run/containerd; do
+        ! is_new folders "$directory" || rm -rf --one-file-system "$directory"
     done
 fi
 
-# The deepest mounts first, and again for those that were stacked. A disk that somebody mounted for us is emptied, and
-# stays where it is.
-folders='/opt/castrum /var/lib/castrum /var/log/castrum /run/castrum'
+# Unmount the deepest mounts first, and repeat for stacked mounts. A disk that the operator mounted on one of Castrum's
+# top-level directories is emptied but stays mounted.
+directories='/opt/castrum /var/lib/castrum /var/log/castrum /run/castrum'
 for attempt in 1 2 3; do
     awk '{print $2}' /proc/self/mounts | grep -E "$ours" | sort -r | while read -r mount; do
-        case " $folders " in *" $mount "*) continue ;; esac
+        case " $directories " in *" $mount "*) continue ;; esac
         umount "$mount" 2>/dev/null || umount -l "$mount"
     done
 done
 
 failed=
-for folder in $folders; do
-    if awk '{print $2}' /proc/self/mounts | grep -qxF "$folder"; then
-        find "$folder" -xdev -mindepth 1 -delete || failed=yes
-        [ "$folder" != /var/lib/castrum ] || [ -z "$(before mode)" ] || chmod "$(before mode)" "$folder"
+for directory in $directories; do
+    if awk '{print $2}' /proc/self/mounts | grep -qxF "$directory"; then
+        find "$directory" -xdev -mindepth 1 -delete || failed=yes
+        [ "$directory" != /var/lib/castrum ] || [ -z "$(before mode)" ] || chmod "$(before mode)" "$directory"
     else
-        rm -rf --one-file-system "$folder" || failed=yes
+        rm -rf --one-file-system "$directory" || failed=yes
     fi
 done
-# The accounts that agents make bear this as their full name.
+# The node agent gives this full name to the accounts that it creates.
 for account in $(awk -F: '$5 == "castrum component" {print $1}' /etc/passwd); do
     userdel "$account" </dev/null || failed=yes
     ! grep -q "^$account:" /etc/group || groupdel "$account" </dev/null
 done
 if [ -n "$failed" ]; then
-    echo "something of Castrum could not be removed" >&2
+    echo "some of Castrum's files or accounts could not be removed" >&2
     exit 1
 fi
 rm -rf /etc/castrum

@@ -1,4 +1,4 @@
-//! The provider over real machines: whose a machine is, and that releasing it leaves nothing of ours.
+//! Tests claiming and releasing hosts against real `sshd` processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,12 +12,13 @@ use castrum_model::network::{Port, Protocol};
 use castrum_model::preflight::{Conflict, Sign};
 use castrum_model::resource::{ExistingMachine, Size};
 use castrum_provider::{
-    Attachments, Change, FailureClass, MachineSpec, PowerState, Provider, Removed, ResourceSpec, Wanted,
+    Attachments, Change, EnsureRequest, FailureClass, MachineSpec, PowerState, Provider, RemoveOutcome,
+    ResourceSpec,
 };
-use castrum_provider_ssh::{Ssh, SshOptions, machines_of};
+use castrum_provider_ssh::{SshOptions, SshProvider, machines_of};
 use castrum_transport::{Auth, ClientConfig, Limits, Session};
 
-use crate::support::{KeyPair, SOON, Server, Setup};
+use crate::support::{KeyPair, Server, Setup, TIMEOUT};
 
 const OURS: [u8; 6] = [1; 6];
 const THEIRS: [u8; 6] = [2; 6];
@@ -57,20 +58,20 @@ fn options() -> SshOptions {
     SshOptions { connect: Duration::from_secs(5), ..SshOptions::new(config, Auth::default()) }
 }
 
-fn site(cluster: [u8; 6], machines: &[ExistingMachine]) -> (Ssh, Vec<Wanted>) {
+fn site(cluster: [u8; 6], machines: &[ExistingMachine]) -> (SshProvider, Vec<EnsureRequest>) {
     let specs =
         machines.iter().enumerate().map(|(at, machine)| (path(at + 1), spec(at + 1, machine.clone())));
     let resources: BTreeMap<_, _> = specs.collect();
     let declared = machines_of(&resources, &"here".parse().unwrap());
-    let wanted = |(path, spec)| Wanted { path, spec, boot_data: None };
+    let requests = |(path, spec)| EnsureRequest { path, spec, user_data: None };
     (
-        Ssh::new(ClusterId::from_bytes(cluster), declared, options()),
-        resources.into_iter().map(wanted).collect(),
+        SshProvider::new(ClusterId::from_bytes(cluster), declared, options()),
+        resources.into_iter().map(requests).collect(),
     )
 }
 
 async fn session(server: &Server) -> Session {
-    Session::connect(&server.target(), &server.auth(), server.pinned(), SOON).await.unwrap()
+    Session::connect(&server.target(), &server.auth(), server.pinned(), TIMEOUT).await.unwrap()
 }
 
 async fn shell(session: &Session, script: &str) -> String {
@@ -79,78 +80,78 @@ async fn shell(session: &Session, script: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_is_claimed_once_and_seen_by_its_owner_only() {
+async fn host_is_claimed_once_and_visible_only_to_its_owner() {
     let server = Server::start();
-    let (ours, wanted) = site(OURS, &[machine(&server)]);
+    let (ours, requests) = site(OURS, &[machine(&server)]);
     let (theirs, others) = site(THEIRS, &[machine(&server)]);
-    assert!(ours.observe().await.seen.is_empty(), "a machine without a label is not there yet");
+    assert!(ours.observe().await.resources.is_empty(), "an unclaimed host is not listed");
 
-    let made = ours.ensure(&wanted[0]).await.unwrap();
-    assert_eq!((made.change, made.seen.ready), (Change::Created, true));
-    assert_eq!(made.seen.spec, Some(wanted[0].spec.digest()));
-    let seen = made.seen.machine.clone().unwrap();
-    assert_eq!((seen.address, seen.power), (Some("127.0.0.1".parse().unwrap()), PowerState::On));
-    let again = ours.ensure(&wanted[0]).await.unwrap();
+    let created = ours.ensure(&requests[0]).await.unwrap();
+    assert_eq!((created.change, created.resource.ready), (Change::Created, true));
+    assert_eq!(created.resource.spec, Some(requests[0].spec.digest()));
+    let observed = created.resource.machine.clone().unwrap();
+    assert_eq!((observed.address, observed.power), (Some("127.0.0.1".parse().unwrap()), PowerState::On));
+    let again = ours.ensure(&requests[0]).await.unwrap();
     assert_eq!(again.change, Change::Unchanged);
-    assert_eq!(again.seen, made.seen);
-    assert_eq!(ours.observe().await.seen, BTreeMap::from([(path(1), made.seen.clone())]));
+    assert_eq!(again.resource, created.resource);
+    assert_eq!(ours.observe().await.resources, BTreeMap::from([(path(1), created.resource.clone())]));
 
     let stolen = theirs.ensure(&others[0]).await.unwrap_err();
-    assert_eq!(stolen.class, FailureClass::NotOurs);
+    assert_eq!(stolen.class, FailureClass::NotOwned);
     assert!(stolen.message.contains("belongs to the cluster 010101010101"), "{stolen}");
-    assert!(theirs.observe().await.seen.is_empty());
-    assert_eq!(theirs.remove(&path(1)).await.unwrap(), Removed::Absent);
-    assert_eq!(ours.observe().await.seen.len(), 1, "another cluster's removal changed nothing");
+    assert!(theirs.observe().await.resources.is_empty());
+    assert_eq!(theirs.remove(&path(1)).await.unwrap(), RemoveOutcome::Absent);
+    assert_eq!(ours.observe().await.resources.len(), 1, "another cluster's removal changed nothing");
 
-    let mut changed = wanted[0].clone();
+    let mut changed = requests[0].clone();
     let ResourceSpec::Machine(spec) = &mut changed.spec else { panic!("not a machine") };
     spec.size.cpus = 2;
     let edited = ours.ensure(&changed).await.unwrap();
     assert_eq!(edited.change, Change::Changed);
-    assert_eq!(edited.seen.machine, made.seen.machine, "it is the same machine");
-    assert_eq!(edited.seen.spec, Some(changed.spec.digest()));
+    assert_eq!(edited.resource.machine, created.resource.machine, "it is the same machine");
+    assert_eq!(edited.resource.spec, Some(changed.spec.digest()));
     let label = shell(&session(&server).await, "cat /etc/castrum/owner; ls -A /etc/castrum").await;
     assert!(label.starts_with("castrum-cluster=010101010101\ncastrum-resource=here/machine/masters-1\n"));
     assert!(label.ends_with("\nowner\n"), "drafts were left behind: {label}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_that_claim_at_once_one_wins() {
+async fn exactly_one_concurrent_claim_succeeds() {
     let server = Server::with(&Setup { config: "MaxStartups 100\n".into(), ..Setup::default() });
     let sites: Vec<_> = (0..8).map(|n| site([n; 6], &[machine(&server)])).collect();
-    let claims = sites.iter().map(|(ssh, wanted)| ssh.ensure(&wanted[0]));
+    let claims = sites.iter().map(|(ssh, requests)| ssh.ensure(&requests[0]));
     let results = futures_util::future::join_all(claims).await;
     assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1);
     for lost in results.into_iter().filter_map(Result::err) {
-        assert_eq!(lost.class, FailureClass::NotOurs, "{lost}");
+        assert_eq!(lost.class, FailureClass::NotOwned, "{lost}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_that_changed_its_place_in_the_list_is_not_taken_for_another() {
+async fn reordered_hosts_are_identified_by_their_owner_file() {
     let servers = [Server::start(), Server::start()];
     let [first, second] = [machine(&servers[0]), machine(&servers[1])];
-    let (before, wanted) = site(OURS, &[first.clone(), second.clone()]);
-    for wanted in &wanted {
-        before.ensure(wanted).await.unwrap();
+    let (before, requests) = site(OURS, &[first.clone(), second.clone()]);
+    for requests in &requests {
+        before.ensure(requests).await.unwrap();
     }
     let (after, swapped) = site(OURS, &[second, first]);
     let refused = after.ensure(&swapped[0]).await.unwrap_err();
-    assert_eq!(refused.class, FailureClass::NotOurs);
+    assert_eq!(refused.class, FailureClass::NotOwned);
     assert!(refused.message.contains("is `here/machine/masters-2` of this cluster already"), "{refused}");
-    let seen = after.observe().await.seen;
-    assert_eq!(seen.keys().cloned().collect::<Vec<_>>(), [path(1), path(2)]);
-    assert_eq!(after.remove(&path(1)).await.unwrap(), Removed::Removed);
+    let observed = after.observe().await.resources;
+    assert_eq!(observed.keys().cloned().collect::<Vec<_>>(), [path(1), path(2)]);
+    assert_eq!(after.remove(&path(1)).await.unwrap(), RemoveOutcome::Removed);
     let label = shell(&session(&servers[0]).await, "cat /etc/castrum/owner 2>/dev/null || echo none").await;
     assert_eq!(label, "none\n", "the label decides, not the order");
-    assert_eq!(after.observe().await.seen.len(), 1);
+    assert_eq!(after.observe().await.resources.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn releasing_a_machine_leaves_nothing_of_ours_and_all_else() {
+async fn release_removes_only_castrum_files_and_processes() {
     let server = Server::start();
-    let (ssh, wanted) = site(OURS, &[machine(&server)]);
-    ssh.ensure(&wanted[0]).await.unwrap();
+    let (ssh, requests) = site(OURS, &[machine(&server)]);
+    ssh.ensure(&requests[0]).await.unwrap();
     let admin = session(&server).await;
     let fill = "set -e; mkdir -p /opt/castrum/bin /opt/castrum/store/a /var/lib/castrum/etcd /run/castrum/x \
         /opt/other /etc/systemd/system/multi-user.target.wants; cp /bin/sleep /opt/castrum/bin/castrum-agent; \
@@ -160,125 +161,137 @@ async fn releasing_a_machine_leaves_nothing_of_ours_and_all_else() {
         touch /var/lib/castrum/etcd/data; \
         setsid /opt/castrum/bin/castrum-agent 1000 </dev/null >/dev/null 2>&1 & sleep 0.2; echo done";
     assert_eq!(shell(&admin, fill).await, "done\n");
-    assert_eq!(ssh.remove(&path(1)).await.unwrap(), Removed::Removed);
+    assert_eq!(ssh.remove(&path(1)).await.unwrap(), RemoveOutcome::Removed);
     let left = "ls -d /opt/castrum /var/lib/castrum /run/castrum /etc/castrum /etc/systemd/system/castrum-* \
         /etc/systemd/system/*.wants/castrum-* 2>/dev/null; grep -E ' /(opt|run|var/lib)/castrum' /proc/mounts; \
         for p in /proc/[0-9]*/exe; do readlink $p | grep castrum; done; \
         ls -d /opt/other /etc/systemd/system/other.service";
     assert_eq!(shell(&admin, left).await, "/etc/systemd/system/other.service\n/opt/other\n");
-    assert_eq!(ssh.remove(&path(1)).await.unwrap(), Removed::Absent);
-    assert!(ssh.observe().await.seen.is_empty());
-    let reclaimed = ssh.ensure(&wanted[0]).await.unwrap();
+    assert_eq!(ssh.remove(&path(1)).await.unwrap(), RemoveOutcome::Absent);
+    assert!(ssh.observe().await.resources.is_empty());
+    let reclaimed = ssh.ensure(&requests[0]).await.unwrap();
     assert_eq!(reclaimed.change, Change::Created);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_that_was_interrupted_is_finished_by_the_next() {
     let server = Server::start();
-    let (ssh, wanted) = site(OURS, &[machine(&server)]);
-    let made = ssh.ensure(&wanted[0]).await.unwrap();
+    let (ssh, requests) = site(OURS, &[machine(&server)]);
+    let created = ssh.ensure(&requests[0]).await.unwrap();
     let admin = session(&server).await;
     shell(&admin, "mkdir -p /opt/castrum/store /var/lib/castrum; mount -o remount,ro /opt").await;
     let stuck = ssh.remove(&path(1)).await.unwrap_err();
     assert_eq!(stuck.class, FailureClass::Transient);
     assert!(stuck.message.contains("could not be removed"), "{stuck}");
     assert_eq!(shell(&admin, "ls -d /var/lib/castrum 2>&1 | grep -c 'No such'").await, "1\n");
-    assert_eq!(ssh.observe().await.seen.get(&path(1)), Some(&made.seen), "the label is the last to go");
+    assert_eq!(
+        ssh.observe().await.resources.get(&path(1)),
+        Some(&created.resource),
+        "the owner file is removed last"
+    );
     shell(&admin, "mount -o remount,rw /opt").await;
-    assert_eq!(ssh.remove(&path(1)).await.unwrap(), Removed::Removed);
+    assert_eq!(ssh.remove(&path(1)).await.unwrap(), RemoveOutcome::Removed);
     assert_eq!(shell(&admin, "ls -d /opt/castrum 2>&1 | grep -c 'No such'").await, "1\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_that_do_not_answer_hide_none_of_the_others() {
+async fn unreachable_hosts_do_not_block_observing_the_others() {
     let (good, mut dead, frozen) = (Server::start(), Server::start(), Server::start());
     let liar = KeyPair::new(good.path("liar"), "ed25519", "").public_line();
     let wrong = ExistingMachine { host_key: Some(liar), ..machine(&good) };
     let list = [machine(&good), machine(&dead), machine(&frozen), wrong];
-    let (ssh, wanted) = site(OURS, &list);
-    for wanted in &wanted[..3] {
-        ssh.ensure(wanted).await.unwrap();
+    let (ssh, requests) = site(OURS, &list);
+    for requests in &requests[..3] {
+        ssh.ensure(requests).await.unwrap();
     }
     dead.kill();
     frozen.signal("STOP");
     let before = Instant::now();
-    let seen = ssh.observe().await;
+    let observed = ssh.observe().await;
     assert!(
         before.elapsed() < Duration::from_secs(20),
         "{:?}: the 5 s connect timeout did not apply",
         before.elapsed()
     );
-    assert!(seen.blind.is_empty());
-    let notes: Vec<_> =
-        seen.seen.values().map(|seen| (seen.ready, seen.note.clone().unwrap_or_default())).collect();
+    assert!(observed.unobserved.is_empty());
+    let notes: Vec<_> = observed
+        .resources
+        .values()
+        .map(|observed| (observed.ready, observed.note.clone().unwrap_or_default()))
+        .collect();
     assert_eq!(notes[0], (true, String::new()));
     assert!(!notes[1].0 && notes[1].1.contains("Connection refused"), "{notes:?}");
     assert!(!notes[2].0 && notes[2].1.contains("took longer than 5s"), "{notes:?}");
-    assert!(!notes[3].0 && notes[3].1.contains("but expected is"), "{notes:?}");
+    assert!(!notes[3].0 && notes[3].1.contains("but the expected key is"), "{notes:?}");
 
-    let failed = ssh.ensure(&wanted[1]).await.unwrap_err();
+    let failed = ssh.ensure(&requests[1]).await.unwrap_err();
     assert!(failed.class == FailureClass::Transient && failed.hint.is_some(), "{failed}");
-    let refused = ssh.ensure(&wanted[3]).await.unwrap_err();
+    let refused = ssh.ensure(&requests[3]).await.unwrap_err();
     assert_eq!(refused.class, FailureClass::Denied);
     let unknown = ssh.remove(&path(2)).await.unwrap_err();
-    assert_eq!(unknown.class, FailureClass::Transient, "unseen is not absent");
+    assert_eq!(unknown.class, FailureClass::Transient, "an unreachable host must not be reported as absent");
     frozen.signal("CONT");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_that_is_listed_no_more_is_seen_until_it_was_released_and_no_other_is() {
+async fn host_removed_from_the_blueprint_is_observed_until_released() {
     let (stays, goes, mut dead) = (Server::start(), Server::start(), Server::start());
     let all = [machine(&stays), machine(&goes), machine(&dead)];
-    let (before, wanted) = site(OURS, &all);
-    for wanted in &wanted {
-        before.ensure(wanted).await.unwrap();
+    let (before, requests) = site(OURS, &all);
+    for requests in &requests {
+        before.ensure(requests).await.unwrap();
     }
     dead.kill();
     let (after, _) = site(OURS, &all[..1]);
     let after = after.former([(path(2), all[1].clone()), (path(3), all[2].clone())].into());
-    let seen = after.observe().await.seen;
-    assert_eq!(seen.keys().cloned().collect::<Vec<_>>(), [path(1), path(2), path(3)]);
-    assert!(seen[&path(2)].ready && seen[&path(2)].machine.is_some());
-    assert!(seen[&path(3)].machine.is_none(), "nobody counts on one that does not answer");
-    let lacks = after.preflight(&[]).await;
-    assert!(lacks.iter().all(|lack| lack.message.contains("lacks systemd")), "{lacks:?}");
+    let observed = after.observe().await.resources;
+    assert_eq!(observed.keys().cloned().collect::<Vec<_>>(), [path(1), path(2), path(3)]);
+    assert!(observed[&path(2)].ready && observed[&path(2)].machine.is_some());
+    assert!(observed[&path(3)].machine.is_none(), "an unreachable former host has no machine details");
+    let failures = after.preflight(&[]).await;
+    assert!(failures.iter().all(|failure| failure.message.contains("lacks systemd")), "{failures:?}");
 
-    assert_eq!(after.remove(&path(2)).await.unwrap(), Removed::Removed);
+    assert_eq!(after.remove(&path(2)).await.unwrap(), RemoveOutcome::Removed);
     let unknown = after.remove(&path(3)).await.unwrap_err();
-    assert_eq!(unknown.class, FailureClass::Transient, "unseen is not released");
+    assert_eq!(
+        unknown.class,
+        FailureClass::Transient,
+        "an unreachable host must not be reported as released"
+    );
     assert!(unknown.message.contains("`castrum forget masters-3`"), "{unknown}");
-    assert_eq!(after.observe().await.seen.into_keys().collect::<Vec<_>>(), [path(1), path(3)]);
+    assert_eq!(after.observe().await.resources.into_keys().collect::<Vec<_>>(), [path(1), path(3)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_that_is_reached_otherwise_is_released_from_the_node_that_it_was() {
+async fn host_with_a_new_address_is_released_from_its_old_node() {
     let server = Server::start();
-    let (before, wanted) = site(OURS, &[machine(&server)]);
-    before.ensure(&wanted[0]).await.unwrap();
-    // Somebody else has the address by now that it had.
+    let (before, requests) = site(OURS, &[machine(&server)]);
+    before.ensure(&requests[0]).await.unwrap();
+    // Another host now has the old address.
     let other = Server::start();
-    let after = Ssh::new(ClusterId::from_bytes(OURS), [(path(2), machine(&server))].into(), options());
+    let after =
+        SshProvider::new(ClusterId::from_bytes(OURS), [(path(2), machine(&server))].into(), options());
     let after = after.former([(path(1), machine(&other))].into());
-    assert_eq!(after.remove(&path(1)).await.unwrap(), Removed::Removed);
-    assert!(after.observe().await.seen.is_empty());
+    assert_eq!(after.remove(&path(1)).await.unwrap(), RemoveOutcome::Removed);
+    assert!(after.observe().await.resources.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_dark_is_nothing_that_preflight_lacks() {
+async fn preflight_ignores_unreachable_enrolled_nodes() {
     let mut server = Server::start();
     let list = [machine(&server)];
     server.kill();
     let (new, _) = site(OURS, &list);
-    assert_eq!(new.preflight(&[]).await.len(), 1, "a machine that is to become a node has to answer");
-    assert_eq!(new.known([path(1)].into()).preflight(&[]).await.len(), 0);
+    assert_eq!(new.preflight(&[]).await.len(), 1, "a new host must be reachable");
+    assert_eq!(new.enrolled([path(1)].into()).preflight(&[]).await.len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn preflight_names_what_a_machine_lacks() {
+async fn preflight_reports_missing_systemd_and_rejected_keys() {
     let server = Server::start();
-    let mut stranger = machine(&server);
-    stranger.key = Some(KeyPair::new(server.path("stranger"), "ed25519", "").0.display().to_string());
-    let (ssh, _) = site(OURS, &[machine(&server), stranger]);
+    let mut wrong_key = machine(&server);
+    wrong_key.key = Some(KeyPair::new(server.path("unauthorized"), "ed25519", "").0.display().to_string());
+    let (ssh, _) = site(OURS, &[machine(&server), wrong_key]);
     let findings = ssh.preflight(&[]).await;
     assert_eq!(findings.len(), 2, "{findings:?}");
     for part in ["refused every identity", "lacks systemd"] {
@@ -287,11 +300,11 @@ async fn preflight_names_what_a_machine_lacks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn preflight_wants_ports_to_be_free_where_nothing_of_ours_runs_yet() {
+async fn preflight_requires_free_ports_on_unclaimed_hosts() {
     let server = Server::start();
-    let (ssh, wanted) = site(OURS, &[machine(&server)]);
+    let (ssh, requests) = site(OURS, &[machine(&server)]);
     let port = |number, protocol| Port { number, protocol };
-    // The server itself is what listens.
+    // The SSH server's own port serves as the occupied port.
     let ports = [port(server.port, Protocol::Tcp), port(server.port, Protocol::Udp), port(1, Protocol::Tcp)];
     let ssh = ssh.listening(BTreeMap::from([(path(1), BTreeSet::from(ports))]));
     let about_ports = |findings: Vec<castrum_provider::Failure>| {
@@ -300,8 +313,12 @@ async fn preflight_wants_ports_to_be_free_where_nothing_of_ours_runs_yet() {
     };
     let found = about_ports(ssh.preflight(&[]).await);
     assert!(matches!(found.as_slice(), [one] if one.contains(&format!("{}/tcp", server.port))), "{found:?}");
-    ssh.ensure(&wanted[0]).await.unwrap();
-    assert_eq!(about_ports(ssh.preflight(&[]).await), Vec::<String>::new(), "on our own machine it is ours");
+    ssh.ensure(&requests[0]).await.unwrap();
+    assert_eq!(
+        about_ports(ssh.preflight(&[]).await),
+        Vec::<String>::new(),
+        "ports are not checked on a claimed host"
+    );
     ssh.remove(&path(1)).await.unwrap();
 }
 
@@ -319,7 +336,7 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
     let config = format!("Host named\n HostName {}\n", server.address);
     let config = ClientConfig::parse(&config, Path::new("/nonexistent"), "root").unwrap();
     let named = ExistingMachine { address: "named".to_owned(), ..machine(&server) };
-    let ssh = Ssh::new(
+    let ssh = SshProvider::new(
         ClusterId::from_bytes(OURS),
         [(path(1), named)].into(),
         SshOptions::new(config, Auth::default()),
@@ -334,17 +351,17 @@ async fn preflight_rejects_a_named_host_whose_address_is_in_a_container_range() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_listed_machines_can_be_made() {
+async fn only_listed_hosts_can_be_ensured() {
     let (ssh, _) = site(OURS, &[]);
     let image = castrum_provider::ImageSpec { release: "debian-12".into() };
     let spec = ResourceSpec::Image(image);
-    let wanted = Wanted { path: "here/image/debian-12".parse().unwrap(), spec, boot_data: None };
-    assert_eq!(ssh.ensure(&wanted).await.unwrap_err().class, FailureClass::Unsupported);
-    assert!(!ssh.abilities().boot_data && ssh.power().is_none());
-    assert_eq!(ssh.remove(&path(1)).await.unwrap(), Removed::Absent);
+    let requests = EnsureRequest { path: "here/image/debian-12".parse().unwrap(), spec, user_data: None };
+    assert_eq!(ssh.ensure(&requests).await.unwrap_err().class, FailureClass::Unsupported);
+    assert!(!ssh.capabilities().user_data && ssh.power().is_none());
+    assert_eq!(ssh.remove(&path(1)).await.unwrap(), RemoveOutcome::Absent);
 }
 
-async fn preflight_errors(ssh: &Ssh) -> Vec<String> {
+async fn preflight_errors(ssh: &SshProvider) -> Vec<String> {
     let errors = ssh.preflight(&[]).await.into_iter().map(|failure| failure.message);
     errors.filter(|message| !message.contains("lacks systemd")).collect()
 }
@@ -352,7 +369,7 @@ async fn preflight_errors(ssh: &Ssh) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_machine_is_claimed() {
     let server = Server::start();
-    let (ssh, wanted) = site(OURS, &[machine(&server)]);
+    let (ssh, requests) = site(OURS, &[machine(&server)]);
     let signs = vec![
         Sign::Interface("lo".into()),
         Sign::Interface("absent0".into()),
@@ -370,7 +387,7 @@ async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_mach
     let found = "conflict with Other: network interface `lo` exists, account `root` exists";
     assert!(errors[0].ends_with(found), "{errors:?}");
     assert!(errors[1].contains("`/var/lib/castrum/data` belongs to no cluster"), "{errors:?}");
-    ssh.ensure(&wanted[0]).await.unwrap();
+    ssh.ensure(&requests[0]).await.unwrap();
     assert_eq!(preflight_errors(&ssh).await, Vec::<String>::new());
 }
 
@@ -380,15 +397,15 @@ async fn a_release_keeps_an_engine_that_the_owner_installed_after_the_claim() {
         config: "SetEnv PATH=/opt/bin:/usr/sbin:/usr/bin\n".into(),
         ..Setup::default()
     });
-    let (ssh, wanted) = site(OURS, &[machine(&server)]);
+    let (ssh, requests) = site(OURS, &[machine(&server)]);
     let admin = session(&server).await;
     let nothing_of_ours = "true";
     let both_engines = "mkdir -p /opt/castrum/active/containerd /opt/bin; cp /bin/true /opt/bin/dockerd";
     for state in [nothing_of_ours, both_engines] {
         shell(&admin, "rm -rf /var/lib/docker").await;
-        ssh.ensure(&wanted[0]).await.unwrap();
+        ssh.ensure(&requests[0]).await.unwrap();
         shell(&admin, &format!("{state}; mkdir /var/lib/docker; echo data >/var/lib/docker/volume")).await;
-        assert_eq!(ssh.remove(&path(1)).await.unwrap(), Removed::Removed);
+        assert_eq!(ssh.remove(&path(1)).await.unwrap(), RemoveOutcome::Removed);
         assert_eq!(shell(&admin, "cat /var/lib/docker/volume").await, "data\n");
     }
 }

@@ -1,4 +1,4 @@
-//! The conformance suite, held against machines that exist already.
+//! Runs the conformance suite against the `ssh` provider.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,72 +7,75 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourcePath};
 use castrum_model::resource::ExistingMachine;
-use castrum_provider::conformance::{Candidate, Ground, Opened, Suite, Verdict};
-use castrum_provider::{Abilities, Ensured, Failure, Observation, Provider, Removed, ResourceSpec, Wanted};
-use castrum_provider_ssh::{Ssh, SshOptions};
+use castrum_provider::conformance::{ProviderFactory, ProviderInstance, Suite, SuiteConfig, Verdict};
+use castrum_provider::{
+    Capabilities, EnsureRequest, EnsureResponse, Failure, Observation, Provider, RemoveOutcome, ResourceSpec,
+};
+use castrum_provider_ssh::{SshOptions, SshProvider};
 use castrum_transport::{Auth, ClientConfig, Limits, Session};
 
-use crate::support::{SOON, Server};
+use crate::support::{Server, TIMEOUT};
 
 /// Two machines, by the paths that the suite gives them.
 struct Machines(BTreeMap<ResourcePath, ExistingMachine>);
 
-fn ssh(cluster: &ClusterId, machines: BTreeMap<ResourcePath, ExistingMachine>) -> Ssh {
+fn ssh(cluster: &ClusterId, machines: BTreeMap<ResourcePath, ExistingMachine>) -> SshProvider {
     let config = ClientConfig::parse("", Path::new("/nonexistent"), "root").unwrap();
     let options = SshOptions { connect: Duration::from_secs(5), ..SshOptions::new(config, Auth::default()) };
-    Ssh::new(cluster.clone(), machines, options)
+    SshProvider::new(cluster.clone(), machines, options)
 }
 
-/// The same machine where nobody answers: no one listens on the port for "tcpmux".
-fn silent(machine: &ExistingMachine) -> ExistingMachine {
+/// The same host with a closed port (1, `tcpmux`), which makes it unreachable.
+fn with_closed_port(machine: &ExistingMachine) -> ExistingMachine {
     ExistingMachine { port: Some(1), ..machine.clone() }
 }
 
-/// Machines that do not answer, whatever is wanted of them.
-struct Silent(Ssh);
+/// A provider whose hosts are all unreachable, including those in requests.
+struct UnreachableProvider(SshProvider);
 
 #[async_trait]
-impl Provider for Silent {
-    fn abilities(&self) -> Abilities {
-        self.0.abilities()
+impl Provider for UnreachableProvider {
+    fn capabilities(&self) -> Capabilities {
+        self.0.capabilities()
     }
 
     async fn observe(&self) -> Observation {
         self.0.observe().await
     }
 
-    async fn ensure(&self, wanted: &Wanted) -> Result<Ensured, Failure> {
-        let mut wanted = wanted.clone();
-        if let ResourceSpec::Machine(spec) = &mut wanted.spec {
-            spec.existing = spec.existing.as_ref().map(silent);
+    async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
+        let mut request = request.clone();
+        if let ResourceSpec::Machine(spec) = &mut request.spec {
+            spec.existing = spec.existing.as_ref().map(with_closed_port);
         }
-        self.0.ensure(&wanted).await
+        self.0.ensure(&request).await
     }
 
-    async fn remove(&self, path: &ResourcePath) -> Result<Removed, Failure> {
+    async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
         self.0.remove(path).await
     }
 }
 
 #[async_trait]
-impl Candidate for Machines {
-    async fn open(&self, cluster: &ClusterId) -> Result<Opened, Failure> {
-        Ok(Opened::here(ssh(cluster, self.0.clone())))
+impl ProviderFactory for Machines {
+    async fn open(&self, cluster: &ClusterId) -> Result<ProviderInstance, Failure> {
+        Ok(ProviderInstance::in_process(ssh(cluster, self.0.clone())))
     }
 
-    async fn open_unreachable(&self, cluster: &ClusterId) -> Option<Result<Opened, Failure>> {
-        let machines = self.0.iter().map(|(path, machine)| (path.clone(), silent(machine))).collect();
-        Some(Ok(Opened::here(Silent(ssh(cluster, machines)))))
+    async fn open_unreachable(&self, cluster: &ClusterId) -> Option<Result<ProviderInstance, Failure>> {
+        let machines =
+            self.0.iter().map(|(path, machine)| (path.clone(), with_closed_port(machine))).collect();
+        Some(Ok(ProviderInstance::in_process(UnreachableProvider(ssh(cluster, machines)))))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_that_exist_already_pass_the_suite() {
+async fn ssh_provider_passes_the_conformance_suite() {
     let servers = [Server::start(), Server::start()];
     for server in &servers {
-        // A machine with systemd, as far as a look at its files tells; `/run` there is the server's own.
+        // Make the host appear to run systemd. Each server has a private `/run`.
         let session =
-            Session::connect(&server.target(), &server.auth(), server.pinned(), SOON).await.unwrap();
+            Session::connect(&server.target(), &server.auth(), server.pinned(), TIMEOUT).await.unwrap();
         session.check("mkdir -p /run/systemd/system", (), &Limits::default()).await.unwrap();
     }
     let machine = |server: &Server| ExistingMachine {
@@ -85,22 +88,22 @@ async fn machines_that_exist_already_pass_the_suite() {
     };
     let named = servers.iter().enumerate().map(|(at, server)| (format!("check-{}", at + 1), machine(server)));
     let named: Vec<(String, ExistingMachine)> = named.collect();
-    let ground = Ground {
+    let config = SuiteConfig {
         site: "here".parse().unwrap(),
         clusters: [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])],
         nodes: named.iter().map(|(name, machine)| (name.parse().unwrap(), Some(machine.clone()))).collect(),
         zones: vec!["a".to_owned()],
         image: None,
-        patience: Duration::from_mins(1),
+        timeout: Duration::from_mins(1),
     };
     let by_path = named.into_iter().map(|(name, machine)| {
         let path: ResourcePath = format!("here/machine/{name}").parse().unwrap();
         (path, machine)
     });
     let candidate = Machines(by_path.collect());
-    let suite = Suite::new(&candidate, &ground);
+    let suite = Suite::new(&candidate, &config);
     let outcomes = suite.run(&mut |_| {}).await;
-    suite.sweep().await.unwrap();
+    suite.cleanup().await.unwrap();
     let failed: Vec<_> =
         outcomes.iter().filter(|outcome| matches!(outcome.verdict, Verdict::Failed(_))).collect();
     assert!(failed.is_empty(), "{failed:#?}");
@@ -109,5 +112,5 @@ async fn machines_that_exist_already_pass_the_suite() {
         .filter(|outcome| matches!(outcome.verdict, Verdict::Skipped(_)))
         .map(|outcome| outcome.check.name())
         .collect();
-    assert_eq!(skipped, ["boot-data-once", "not-ready", "power-again", "power-set"]);
+    assert_eq!(skipped, ["user-data-once", "not-ready", "ensure-powers-on", "power-set"]);
 }

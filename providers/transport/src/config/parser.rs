@@ -4,12 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Block, Setting, When};
+use super::{Block, BlockCondition, Setting};
 use crate::error::SshError;
 use crate::pattern;
 
 /// How deep `Include` may nest, as in OpenSSH.
-const MOST_INCLUDES: usize = 16;
+const MAX_INCLUDE_DEPTH: usize = 16;
 
 /// Reads files into lines.
 pub(super) struct Reader {
@@ -36,14 +36,16 @@ impl Reader {
         let mut block = outer.clone();
         for (number, line) in text.lines().enumerate() {
             let refuse = |reason: String| SshError::Config {
-                place: format!("{}:{}", path.display(), number + 1),
+                location: format!("{}:{}", path.display(), number + 1),
                 reason,
             };
             let Some((keyword, words)) = split(line).map_err(refuse)? else { continue };
             match keyword.as_str() {
-                "host" => block = Arc::new(Block { when: When::Host(words), outer: Some(outer.clone()) }),
+                "host" => {
+                    block = Arc::new(Block { when: BlockCondition::Host(words), outer: Some(outer.clone()) });
+                }
                 "match" => block = Arc::new(Block { when: criteria(&words), outer: Some(outer.clone()) }),
-                "include" if depth >= MOST_INCLUDES => {
+                "include" if depth >= MAX_INCLUDE_DEPTH => {
                     return Err(refuse("`Include` is nested too deep".to_owned()));
                 }
                 "include" => self.include(&words, path, &block, depth)?,
@@ -65,7 +67,7 @@ impl Reader {
     ) -> Result<(), SshError> {
         for word in words {
             let path = in_home(word, &self.home);
-            // Relative to the folder of the user or of the system, not to the file, as in OpenSSH.
+            // As in OpenSSH, a relative path starts at `~/.ssh` or `/etc/ssh`, not at the including file.
             let ssh = self.home.join(".ssh");
             let base = if from.starts_with(&self.home) { ssh.as_path() } else { Path::new("/etc/ssh") };
             let path = if path.is_absolute() { path } else { base.join(path) };
@@ -77,7 +79,7 @@ impl Reader {
     }
 }
 
-/// The files that a path with wildcards in its last part names, in the order of their names.
+/// Expands wildcards in the last component of `path`. The result is sorted.
 fn expand_names(path: &Path) -> Vec<PathBuf> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return Vec::new();
@@ -101,24 +103,24 @@ pub(super) fn in_home(text: &str, home: &Path) -> PathBuf {
 }
 
 /// The criteria of a `Match` line.
-fn criteria(words: &[String]) -> When {
+fn criteria(words: &[String]) -> BlockCondition {
     let mut list = Vec::new();
     let mut words = words.iter();
-    while let Some(what) = words.next() {
-        let what = what.to_ascii_lowercase();
-        match what.as_str() {
+    while let Some(criterion) = words.next() {
+        let criterion = criterion.to_ascii_lowercase();
+        match criterion.as_str() {
             "all" => {}
             "host" | "originalhost" | "user" | "localuser" => {
                 let patterns = words.next().map(|w| w.split(',').map(str::to_owned).collect());
-                list.push((what, patterns.unwrap_or_default()));
+                list.push((criterion, patterns.unwrap_or_default()));
             }
-            _ => return When::Never,
+            _ => return BlockCondition::Never,
         }
     }
-    if list.is_empty() { When::Always } else { When::Match(list) }
+    if list.is_empty() { BlockCondition::Always } else { BlockCondition::Match(list) }
 }
 
-/// Keyword and words of a line; `None` for one that says nothing.
+/// Splits a line into its keyword and arguments. Returns `None` for a blank line or a comment.
 fn split(line: &str) -> Result<Option<(String, Vec<String>)>, String> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {

@@ -13,9 +13,9 @@ use crate::session::Session;
 use crate::session::exec::{Source, Stdin};
 
 /// How much is read from a source at once.
-const PIECE: usize = 128 * 1024;
+const READ_CHUNK_SIZE: usize = 128 * 1024;
 
-/// What a channel is written by.
+/// The write half of a channel.
 pub(crate) struct Writer {
     half: Option<ChannelWriteHalf<Msg>>,
     /// The channel needs its session alive.
@@ -31,7 +31,8 @@ impl Writer {
         self.half.as_ref().ok_or_else(|| self.session.lost())
     }
 
-    /// Sends all of `stdin`, then the end of it. A channel that is gone is told by the reading half, so it is no error.
+    /// Sends all of `stdin`, then EOF. A closed channel is not an error here, because the read half reports
+    /// it.
     pub(crate) async fn feed(&self, stdin: Stdin) -> Result<(), SshError> {
         let half = self.half()?;
         let sent = match stdin.0 {
@@ -50,7 +51,7 @@ impl Writer {
                 let mut sent = Ok(());
                 let mut buffer = BytesMut::new();
                 while sent.is_ok() {
-                    buffer.reserve(PIECE);
+                    buffer.reserve(READ_CHUNK_SIZE);
                     if reader.read_buf(&mut buffer).await.map_err(SshError::Source)? == 0 {
                         break;
                     }
@@ -68,7 +69,7 @@ impl Writer {
     /// Sends `bytes` as far as the window allows; ends with an error when the session does.
     pub(crate) async fn send(&self, bytes: Bytes) -> Result<(), SshError> {
         let sending = pin!(self.half()?.data_bytes(bytes));
-        let gone = pin!(self.session.gone());
+        let gone = pin!(self.session.closed());
         match select(sending, gone).await {
             Either::Left((Ok(()), _)) => Ok(()),
             _ => Err(self.session.lost()),
@@ -94,7 +95,7 @@ impl Session {
         let channel = channel.map_err(|error| match error {
             russh::Error::ChannelOpenFailure(reason) => SshError::Refused {
                 address: self.address().to_owned(),
-                what: "a channel".to_owned(),
+                request: "a channel".to_owned(),
                 reason: format!("{reason:?}"),
             },
             _ => self.lost(),

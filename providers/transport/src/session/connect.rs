@@ -17,17 +17,18 @@ use crate::error::{SshError, fingerprint};
 use crate::host_key::{HostKeyCheck, HostKeyPolicy, HostKeyProof, key_line};
 use crate::route::{Hop, Route};
 use crate::session::exec::Limits;
-use crate::session::stream::{Cut, Line, Wire};
+use crate::session::stream::{AbortSignal, AbortableStream, ByteStream};
 use crate::session::{Inner, Session};
 use crate::target::Target;
 
-/// A silent server is asked for a sign of life this often.
+/// The interval between keepalives on an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(5);
-/// So many signs of life may be missing.
+/// How many keepalives may go unanswered before the session is closed.
 const KEEPALIVES_MISSED: usize = 3;
 /// Ends a session that is stuck in writing, where no keepalive can be sent.
-const STUCK: Duration = Duration::from_secs(25);
-/// AES-GCM first: with the instructions that processors have for it, it moved a quarter more than `ChaCha20`.
+const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(25);
+/// AES-GCM comes first: with hardware support, its measured throughput was 25% higher than that of
+/// `ChaCha20`.
 const CIPHERS: &[cipher::Name] = &[
     cipher::AES_256_GCM,
     cipher::CHACHA20_POLY1305,
@@ -35,13 +36,13 @@ const CIPHERS: &[cipher::Name] = &[
     cipher::AES_192_CTR,
     cipher::AES_128_CTR,
 ];
-/// The most that a proof may be long.
+/// The maximum size of a host key proof.
 const PROOF_BYTES: usize = 64 * 1024;
 
-/// What the protocol engine tells about a connection, for those who hold the session.
+/// Connection state that the `russh` handler shares with the session.
 #[derive(Default)]
-pub(crate) struct News {
-    /// The host key that was accepted; it stays the same when keys are exchanged anew.
+pub(crate) struct ConnectionInfo {
+    /// The accepted host key, which must not change on rekeying.
     pub(crate) host_key: OnceLock<PublicKey>,
     /// Why the host key was refused.
     refusal: Mutex<Option<SshError>>,
@@ -49,11 +50,11 @@ pub(crate) struct News {
     pub(crate) end: OnceLock<String>,
 }
 
-/// Our side of the protocol engine's callbacks.
+/// The `russh` client handler.
 pub(crate) struct Client {
     check: HostKeyCheck,
-    news: Arc<News>,
-    /// Dropped with the engine, which tells everybody who waits for it.
+    info: Arc<ConnectionInfo>,
+    /// Dropped when the `russh` task ends, which wakes every task that waits for the session to close.
     _alive: watch::Sender<()>,
 }
 
@@ -62,13 +63,13 @@ impl client::Handler for Client {
 
     async fn check_server_key(&mut self, key: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
         let key = key.public_key();
-        if let Some(accepted) = self.news.host_key.get() {
+        if let Some(accepted) = self.info.host_key.get() {
             return Ok(accepted.key_data() == key.key_data());
         }
         match self.check.check(&key) {
-            Ok(()) => Ok(self.news.host_key.set(key).is_ok()),
+            Ok(()) => Ok(self.info.host_key.set(key).is_ok()),
             Err(refusal) => {
-                *self.news.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some(refusal);
+                *self.info.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some(refusal);
                 Ok(false)
             }
         }
@@ -82,7 +83,7 @@ impl client::Handler for Client {
             }
             DisconnectReason::Error(error) => error.to_string(),
         };
-        let _ = self.news.end.set(text);
+        let _ = self.info.end.set(text);
         match reason {
             DisconnectReason::ReceivedDisconnect(_) => Ok(()),
             DisconnectReason::Error(error) => Err(error),
@@ -167,7 +168,7 @@ impl client::Handler for Client {
     }
 }
 
-/// What is under way, for the message when the deadline passes.
+/// The current connection phase, for the timeout message.
 struct Phase<'a>(&'a Mutex<String>);
 
 impl Phase<'_> {
@@ -176,21 +177,21 @@ impl Phase<'_> {
     }
 }
 
-/// Opens the session that `route` leads to; all of it takes at most `within`.
-pub(crate) async fn open(route: &Route, within: Duration) -> Result<Session, SshError> {
+/// Opens a session along `route`, within `time_limit`.
+pub(crate) async fn open(route: &Route, time_limit: Duration) -> Result<Session, SshError> {
     let phase = Mutex::new(String::new());
     let work = async {
         let mut via = None;
         for hop in route.jumps.iter().chain([&route.last]) {
             via = Some(open_hop(hop, via, &Phase(&phase)).await?);
         }
-        via.ok_or_else(|| SshError::Config { place: "route".into(), reason: "it is empty".into() })
+        via.ok_or_else(|| SshError::Config { location: "route".into(), reason: "it is empty".into() })
     };
-    // In a box: the whole of key exchange and authentication is a large future to carry through every caller.
-    let result = timeout(within, boxed(work)).await;
+    // Box the large handshake future so that it does not bloat every caller's future.
+    let result = timeout(time_limit, boxed(work)).await;
     result.unwrap_or_else(|_| {
-        let what = phase.into_inner().unwrap_or_else(PoisonError::into_inner);
-        Err(SshError::TimedOut { what, after: within })
+        let operation = phase.into_inner().unwrap_or_else(PoisonError::into_inner);
+        Err(SshError::TimedOut { operation, after: time_limit })
     })
 }
 
@@ -204,49 +205,50 @@ async fn open_hop(hop: &Hop, via: Option<Session>, phase: &Phase<'_>) -> Result<
     let address = hop.target.to_string();
     let check = HostKeyCheck::new(&hop.policy, &hop.target)?;
     phase.set(format!("connecting to `{address}`"));
-    let wire = wire_to(&hop.target, via.as_ref()).await?;
+    let wire = open_stream(&hop.target, via.as_ref()).await?;
     phase.set(format!("the SSH handshake with `{address}`"));
-    let cut = Arc::new(Cut::default());
-    let guard = CutOnDrop(Some(cut.clone()));
-    let news = Arc::new(News::default());
+    let abort = Arc::new(AbortSignal::default());
+    let guard = AbortOnDrop(Some(abort.clone()));
+    let info = Arc::new(ConnectionInfo::default());
     let (alive, gone) = watch::channel(());
     let config = Arc::new(protocol(&check));
-    let client = Client { check, news: news.clone(), _alive: alive };
-    let mut handle = client::connect_stream(config, Line::new(wire, cut.clone()), client)
+    let client = Client { check, info: info.clone(), _alive: alive };
+    let mut handle = client::connect_stream(config, AbortableStream::new(wire, abort.clone()), client)
         .await
-        .map_err(|error| handshake_error(&address, &news, error))?;
+        .map_err(|error| handshake_error(&address, &info, error))?;
     phase.set(format!("authenticating `{}` at `{address}`", hop.target.user));
     authenticate(&mut handle, &address, &hop.target.user, &hop.auth).await?;
-    let host_key = news.host_key.get().cloned();
-    let host_key = host_key.ok_or_else(|| handshake_error(&address, &news, russh::Error::UnknownKey))?;
-    guard.keep();
+    let host_key = info.host_key.get().cloned();
+    let host_key = host_key.ok_or_else(|| handshake_error(&address, &info, russh::Error::UnknownKey))?;
+    guard.disarm();
     let user = hop.target.user.clone();
-    let session = Session::new(Inner { handle, cut, news, gone, address, user, host_key, _via: via });
+    let session =
+        Session::new(Inner { handle, abort, info, closed: gone, address, user, host_key, _via: via });
     if let HostKeyPolicy::Proven(verifier) = &hop.policy {
         phase.set(format!("proving the host key of `{}`", session.address()));
-        prove(&session, verifier.as_ref()).await?;
+        verify_host_key_proof(&session, verifier.as_ref()).await?;
     }
     Ok(session)
 }
 
-/// Ends the line of a connection that does not become a session, also when its future is dropped.
-struct CutOnDrop(Option<Arc<Cut>>);
+/// Aborts the stream unless the connection becomes a session, also when the future is dropped.
+struct AbortOnDrop(Option<Arc<AbortSignal>>);
 
-impl CutOnDrop {
-    fn keep(mut self) {
+impl AbortOnDrop {
+    fn disarm(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for CutOnDrop {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
-        if let Some(cut) = &self.0 {
-            cut.cut();
+        if let Some(abort) = &self.0 {
+            abort.abort();
         }
     }
 }
 
-async fn wire_to(target: &Target, via: Option<&Session>) -> Result<Box<dyn Wire>, SshError> {
+async fn open_stream(target: &Target, via: Option<&Session>) -> Result<Box<dyn ByteStream>, SshError> {
     if let Some(via) = via {
         return Ok(Box::new(via.open_tunnel(&target.address, target.port).await?));
     }
@@ -260,28 +262,28 @@ fn protocol(check: &HostKeyCheck) -> client::Config {
     client::Config {
         preferred: Preferred {
             key: check.algorithms(),
-            // What is large here is compressed already.
+            // Large payloads are already compressed.
             compression: (&[compression::NONE]).into(),
             cipher: CIPHERS.into(),
             ..Preferred::DEFAULT
         },
         keepalive_interval: Some(KEEPALIVE),
         keepalive_max: KEEPALIVES_MISSED,
-        inactivity_timeout: Some(STUCK),
+        inactivity_timeout: Some(INACTIVITY_TIMEOUT),
         nodelay: true,
         ..client::Config::default()
     }
 }
 
-fn handshake_error(address: &str, news: &News, error: russh::Error) -> SshError {
-    if let Some(refusal) = news.refusal.lock().unwrap_or_else(PoisonError::into_inner).take() {
+fn handshake_error(address: &str, info: &ConnectionInfo, error: russh::Error) -> SshError {
+    if let Some(refusal) = info.refusal.lock().unwrap_or_else(PoisonError::into_inner).take() {
         return refusal;
     }
     SshError::Handshake { address: address.to_owned(), source: error }
 }
 
-/// Has the machine prove its host key. Nobody has the session yet, and on failure nobody gets it.
-async fn prove(session: &Session, verifier: &dyn HostKeyProof) -> Result<(), SshError> {
+/// Reads and verifies the host's proof of its key, before the caller receives the session.
+async fn verify_host_key_proof(session: &Session, verifier: &dyn HostKeyProof) -> Result<(), SshError> {
     let address = session.address().to_owned();
     let found = fingerprint(session.host_key());
     let limits = Limits { stdout: PROOF_BYTES, ..Limits::default() };

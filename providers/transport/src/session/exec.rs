@@ -11,12 +11,12 @@ use tokio::time::timeout;
 
 use crate::error::{ExitStatus, SshError};
 use crate::session::channel::Writer;
-use crate::session::{OPENING, Session};
+use crate::session::{CHANNEL_OPEN_TIMEOUT, Session};
 
 /// How much of a command and its standard error an error message shows.
 const SHOWN: usize = 400;
 
-/// What a command reads. Secrets go here, never into the command.
+/// A command's standard input. Pass secrets here, never on the command line.
 pub struct Stdin(pub(crate) Source);
 
 pub(crate) enum Source {
@@ -32,7 +32,7 @@ impl Stdin {
         Self(Source::Reader(Box::new(reader)))
     }
 
-    /// Sends what comes through `pieces`, until all their senders are gone.
+    /// Sends the chunks from `pieces` until all senders are dropped.
     pub fn pieces(pieces: mpsc::Receiver<Bytes>) -> Self {
         Self(Source::Pieces(pieces))
     }
@@ -87,19 +87,19 @@ impl Default for Limits {
 
 impl Limits {
     /// The usual limits with another deadline.
-    pub fn within(deadline: Duration) -> Self {
+    pub fn time_limit(deadline: Duration) -> Self {
         Self { deadline, ..Self::default() }
     }
 }
 
-/// What a command left behind.
+/// The exit status and output of a finished command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Output {
     /// How it ended.
     pub status: ExitStatus,
-    /// The begin of its standard output.
+    /// Standard output, truncated to the limit.
     pub stdout: Bytes,
-    /// The begin of its standard error.
+    /// Standard error, truncated to the limit.
     pub stderr: Bytes,
     /// Whether there was more output than was kept.
     pub truncated: bool,
@@ -117,8 +117,8 @@ pub enum Chunk {
 }
 
 impl Session {
-    /// Runs `command` with the login shell of the user; any exit status is an answer. A dropped future closes the
-    /// command's channel, and with it its standard input and output.
+    /// Runs `command` in the user's login shell. A non-zero exit status is not an error. Dropping the future
+    /// closes the command's channel.
     pub async fn exec(
         &self,
         command: &str,
@@ -154,8 +154,8 @@ impl Session {
         })
     }
 
-    /// Starts `command` and hands out what it says while it runs. Whoever has the answer must keep reading it: what is
-    /// not read holds up everything else on this session.
+    /// Starts `command` and streams its output. The caller must keep reading, because unread output blocks
+    /// the whole session.
     pub async fn exec_streaming(
         &self,
         command: &str,
@@ -167,16 +167,20 @@ impl Session {
             self.request(writer.half()?.exec(true, command)).await?;
             Ok(Streaming::new(reader, writer))
         };
-        let mut streaming = match timeout(OPENING, start).await {
+        let mut streaming = match timeout(CHANNEL_OPEN_TIMEOUT, start).await {
             Ok(streaming) => streaming?,
-            Err(_) => return Err(self.timed_out(&format!("starting `{}`", shortened(command)), OPENING)),
+            Err(_) => {
+                return Err(
+                    self.timed_out(&format!("starting `{}`", shortened(command)), CHANNEL_OPEN_TIMEOUT)
+                );
+            }
         };
         let writer = streaming.writer.clone();
         streaming.feeding = Some(tokio::spawn(async move { writer.feed(stdin).await }));
         Ok(streaming)
     }
 
-    /// Sends a request on a channel; a session that is gone cannot take it.
+    /// Sends a request on a channel. Fails if the session has ended.
     pub(crate) async fn request(
         &self,
         request: impl Future<Output = Result<(), russh::Error>>,
@@ -187,7 +191,7 @@ impl Session {
     async fn run(&self, command: &str, stdin: Stdin, limits: &Limits) -> Result<Output, SshError> {
         let (mut reader, writer) = self.channel().await?;
         self.request(writer.half()?.exec(true, command)).await?;
-        let mut gathered = Gathered::new(limits);
+        let mut gathered = OutputBuffer::new(limits);
         let mut feeding = pin!(writer.feed(stdin));
         let mut fed = false;
         loop {
@@ -210,7 +214,7 @@ impl Session {
 fn refused_command(session: &Session, command: &str) -> SshError {
     SshError::Refused {
         address: session.address().to_owned(),
-        what: format!("`{}`", shortened(command)),
+        request: format!("`{}`", shortened(command)),
         reason: "commands are not allowed".to_owned(),
     }
 }
@@ -223,29 +227,29 @@ fn shortened(command: &str) -> String {
 }
 
 /// Output as it comes in, up to the limits.
-struct Gathered {
+struct OutputBuffer {
     stdout: BytesMut,
     stderr: BytesMut,
-    most: [usize; 2],
+    limits_in_bytes: [usize; 2],
     truncated: bool,
     status: Option<ExitStatus>,
 }
 
-impl Gathered {
+impl OutputBuffer {
     fn new(limits: &Limits) -> Self {
         Self {
             stdout: BytesMut::new(),
             stderr: BytesMut::new(),
-            most: [limits.stdout, limits.stderr],
+            limits_in_bytes: [limits.stdout, limits.stderr],
             truncated: false,
             status: None,
         }
     }
 
     fn take(&mut self, message: ChannelMsg) {
-        let (kept, most, data) = match message {
-            ChannelMsg::Data { data } => (&mut self.stdout, self.most[0], data),
-            ChannelMsg::ExtendedData { data, ext: 1 } => (&mut self.stderr, self.most[1], data),
+        let (buffer, limit, data) = match message {
+            ChannelMsg::Data { data } => (&mut self.stdout, self.limits_in_bytes[0], data),
+            ChannelMsg::ExtendedData { data, ext: 1 } => (&mut self.stderr, self.limits_in_bytes[1], data),
             other => {
                 if let Some(status) = exit_of(&other) {
                     self.status = Some(status);
@@ -253,9 +257,9 @@ impl Gathered {
                 return;
             }
         };
-        let room = most.saturating_sub(kept.len()).min(data.len());
-        kept.extend_from_slice(&data[..room]);
-        self.truncated |= room < data.len();
+        let space = limit.saturating_sub(buffer.len()).min(data.len());
+        buffer.extend_from_slice(&data[..space]);
+        self.truncated |= space < data.len();
     }
 
     fn finish(self) -> Option<Output> {
@@ -291,8 +295,8 @@ impl Streaming {
         self.writer.clone()
     }
 
-    /// The next piece; `None` after the end. It has no deadline, since a log may be silent; a dead machine is noticed
-    /// by its missing signs of life. Dropping the future loses nothing.
+    /// The next chunk, or `None` after the command exits. Cancel-safe. There is no timeout, because a log may
+    /// be idle; keepalives detect a dead machine.
     pub async fn next(&mut self) -> Result<Option<Chunk>, SshError> {
         while let Some(message) = self.reader.wait().await {
             match message {

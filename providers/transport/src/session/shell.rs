@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use crate::error::SshError;
 use crate::session::channel::Writer;
 use crate::session::exec::Streaming;
-use crate::session::{OPENING, Session};
+use crate::session::{CHANNEL_OPEN_TIMEOUT, Session};
 
 /// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct TerminalSize {
     pub rows: u16,
 }
 
-/// What goes to a shell.
+/// The input side of an interactive shell.
 pub struct ShellInput(Arc<Writer>);
 
 impl ShellInput {
@@ -28,13 +28,13 @@ impl ShellInput {
         self.0.send(bytes).await
     }
 
-    /// Tells that the terminal has another size now.
+    /// Notifies the server of a new terminal size.
     pub async fn resize(&self, size: TerminalSize) -> Result<(), SshError> {
         let change = self.0.half()?.window_change(size.columns.into(), size.rows.into(), 0, 0);
         self.0.session().request(change).await
     }
 
-    /// Tells that nothing more will be typed.
+    /// Sends EOF.
     pub async fn end(&self) -> Result<(), SshError> {
         self.0.session().request(self.0.half()?.eof()).await
     }
@@ -55,9 +55,9 @@ impl Session {
             let streaming = Streaming::new(reader, writer);
             Ok((ShellInput(streaming.writer()), streaming))
         };
-        match timeout(OPENING, start).await {
+        match timeout(CHANNEL_OPEN_TIMEOUT, start).await {
             Ok(result) => result,
-            Err(_) => Err(self.timed_out("starting a shell", OPENING)),
+            Err(_) => Err(self.timed_out("starting a shell", CHANNEL_OPEN_TIMEOUT)),
         }
     }
 }

@@ -13,27 +13,27 @@ use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// What a session can run over: a TCP connection, or a tunnel through another session.
-pub(crate) trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// The switch.
+/// A signal that aborts a stream from another task.
 #[derive(Default)]
-pub(crate) struct Cut {
+pub(crate) struct AbortSignal {
     done: AtomicBool,
     reader: AtomicWaker,
     writer: AtomicWaker,
 }
 
-impl Cut {
-    /// Ends the line, now.
-    pub(crate) fn cut(&self) {
+impl AbortSignal {
+    /// Aborts the stream immediately.
+    pub(crate) fn abort(&self) {
         self.done.store(true, Ordering::Release);
         self.reader.wake();
         self.writer.wake();
     }
 
-    /// Registers first, then looks: a cut between the two is then not missed.
+    /// Registers the waker before checking the flag, so that a concurrent abort is not missed.
     fn check(&self, waker: &AtomicWaker, cx: &Context<'_>) -> io::Result<()> {
         waker.register(cx.waker());
         if self.done.load(Ordering::Acquire) {
@@ -43,42 +43,42 @@ impl Cut {
     }
 }
 
-/// A wire with its switch.
-pub(crate) struct Line {
-    wire: Box<dyn Wire>,
-    cut: Arc<Cut>,
+/// A byte stream that fails once its abort signal is set.
+pub(crate) struct AbortableStream {
+    inner: Box<dyn ByteStream>,
+    abort: Arc<AbortSignal>,
 }
 
-impl Line {
-    pub(crate) fn new(wire: Box<dyn Wire>, cut: Arc<Cut>) -> Self {
-        Self { wire, cut }
+impl AbortableStream {
+    pub(crate) fn new(inner: Box<dyn ByteStream>, abort: Arc<AbortSignal>) -> Self {
+        Self { inner, abort }
     }
 }
 
-impl AsyncRead for Line {
+impl AsyncRead for AbortableStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.cut.check(&self.cut.reader, cx)?;
-        Pin::new(&mut self.wire).poll_read(cx, buf)
+        self.abort.check(&self.abort.reader, cx)?;
+        Pin::new(&mut self.inner).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Line {
+impl AsyncWrite for AbortableStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.cut.check(&self.cut.writer, cx)?;
-        Pin::new(&mut self.wire).poll_write(cx, buf)
+        self.abort.check(&self.abort.writer, cx)?;
+        Pin::new(&mut self.inner).poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.cut.check(&self.cut.writer, cx)?;
-        Pin::new(&mut self.wire).poll_flush(cx)
+        self.abort.check(&self.abort.writer, cx)?;
+        Pin::new(&mut self.inner).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.cut.check(&self.cut.writer, cx)?;
-        Pin::new(&mut self.wire).poll_shutdown(cx)
+        self.abort.check(&self.abort.writer, cx)?;
+        Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 }

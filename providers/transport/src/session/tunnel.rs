@@ -14,22 +14,22 @@ use tokio::time::timeout;
 use crate::error::SshError;
 use crate::session::Session;
 
-/// A tunnel (`direct-tcpip`). It keeps its session alive, and fails when the session ends. Whoever has one must keep
-/// reading it: what is not read holds up everything else on the session.
+/// A tunnel (`direct-tcpip`). It keeps its session alive and fails when the session ends. The caller must
+/// keep reading, because unread data blocks the whole session.
 pub struct Tunnel {
     stream: ChannelStream<Msg>,
     session: Session,
     /// One for each direction, since each wakes only the task that polled it last.
-    gone: [Pin<Box<dyn Future<Output = ()> + Send + Sync>>; 2],
+    closed: [Pin<Box<dyn Future<Output = ()> + Send + Sync>>; 2],
     was_lost: bool,
 }
 
 impl Session {
     /// Connects from the machine to `host` on `port`.
-    pub async fn tunnel(&self, host: &str, port: u16, within: Duration) -> Result<Tunnel, SshError> {
-        match timeout(within, self.open_tunnel(host, port)).await {
+    pub async fn tunnel(&self, host: &str, port: u16, time_limit: Duration) -> Result<Tunnel, SshError> {
+        match timeout(time_limit, self.open_tunnel(host, port)).await {
             Ok(tunnel) => tunnel,
-            Err(_) => Err(self.timed_out(&format!("a tunnel to `{host}:{port}`"), within)),
+            Err(_) => Err(self.timed_out(&format!("a tunnel to `{host}:{port}`"), time_limit)),
         }
     }
 
@@ -44,8 +44,8 @@ impl Session {
             _ => self.lost(),
         });
         let stream = channel?.into_stream();
-        let gone = [self.gone(), self.gone()].map(|gone| Box::pin(gone) as Pin<Box<_>>);
-        Ok(Tunnel { stream, session: self.clone(), gone, was_lost: false })
+        let closed = [self.closed(), self.closed()].map(|closed| Box::pin(closed) as Pin<Box<_>>);
+        Ok(Tunnel { stream, session: self.clone(), closed, was_lost: false })
     }
 }
 
@@ -57,7 +57,7 @@ impl Tunnel {
     /// Whether the session has ended; wakes the task when it does.
     fn poll_lost(&mut self, direction: usize, cx: &mut Context<'_>) -> bool {
         // A future must not be polled after its end.
-        self.was_lost = self.was_lost || self.gone[direction].as_mut().poll(cx).is_ready();
+        self.was_lost = self.was_lost || self.closed[direction].as_mut().poll(cx).is_ready();
         self.was_lost
     }
 }
@@ -70,7 +70,7 @@ impl AsyncRead for Tunnel {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
-        // The channel's own end and that of a broken session look the same; only the first is an end of file.
+        // A lost session looks like EOF on the channel, but must be reported as an error.
         if buf.filled().len() == before && buf.remaining() > 0 && self.poll_lost(0, cx) {
             return Poll::Ready(Err(self.lost()));
         }

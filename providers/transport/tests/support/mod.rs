@@ -1,8 +1,7 @@
-//! Real SSH servers for tests: each in namespaces of its own, gone with the process that started them.
+//! Real SSH servers for tests, each in its own namespaces.
 //!
-//! A server's mount namespace has its own `/run`, `/root` and `/var/log`, and a throw-away layer over `/etc`, `/opt` and
-//! `/var/lib`, so that it is a machine of its own as far as files go; its pid namespace dies with its first process, and
-//! that with the test.
+//! A server has a private `/run`, `/root` and `/var/log`, and a temporary overlay on `/etc`, `/opt` and
+//! `/var/lib`, so that it behaves like a separate machine. Its pid namespace dies with the test process.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
 
@@ -15,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use castrum_transport::{Auth, HostKeyPolicy, PrivateKey, PublicKey, Target, parse_public_key};
 
-pub const SOON: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 const BOOT: &str = r#"set -e
 mount --make-rprivate /
@@ -68,7 +67,7 @@ impl KeyPair {
     }
 }
 
-/// What a server is like.
+/// The configuration of a test server.
 #[derive(Default)]
 pub struct Setup {
     /// The text of the host key proof.
@@ -136,7 +135,7 @@ impl Server {
         run(&[&["nsenter", network.as_str()], words].concat())
     }
 
-    /// A link from here to the server, with the second address of a range of two; the range is new each time.
+    /// Connects the host to the server with a veth pair in a new /30 range.
     pub fn link_from_here(&mut self) {
         let (here, there) = addresses();
         let name = self.link(&[], &here, &there);
@@ -145,10 +144,10 @@ impl Server {
         self.wait_for_banner();
     }
 
-    /// A link from `gate` to the server, which nobody else can use.
-    pub fn link_from(&mut self, gate: &Self) {
+    /// Connects `jump_host` to the server with a veth pair that no other host can reach.
+    pub fn link_from(&mut self, jump_host: &Self) {
         let (here, there) = addresses();
-        self.link(&["nsenter", &format!("--net={}", gate.network())], &here, &there);
+        self.link(&["nsenter", &format!("--net={}", jump_host.network())], &here, &there);
         self.address = there;
         self.wait_for("Server listening");
     }
@@ -168,7 +167,7 @@ impl Server {
     }
 
     pub fn wait_for_banner(&self) {
-        let until = Instant::now() + SOON;
+        let until = Instant::now() + TIMEOUT;
         while Instant::now() < until {
             if let Ok(mut stream) = TcpStream::connect((self.address.as_str(), self.port)) {
                 let mut banner = [0; 4];
@@ -182,7 +181,7 @@ impl Server {
     }
 
     fn wait_for(&self, line: &str) {
-        let until = Instant::now() + SOON;
+        let until = Instant::now() + TIMEOUT;
         while !std::fs::read_to_string(self.path("log")).unwrap().contains(line) {
             assert!(Instant::now() < until, "no `{line}` in the log of the server");
             std::thread::sleep(Duration::from_millis(20));
@@ -202,7 +201,7 @@ impl Server {
         let inside = descendants(self.process.id());
         let _ = self.process.kill();
         let _ = self.process.wait();
-        let until = Instant::now() + SOON;
+        let until = Instant::now() + TIMEOUT;
         while Instant::now() < until && inside.iter().any(|pid| Path::new(&format!("/proc/{pid}")).exists()) {
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -230,7 +229,7 @@ fn spawn(dir: &Path, own_network: bool) -> Child {
     if own_network {
         let ours = std::fs::read_link("/proc/self/ns/net").unwrap();
         let theirs = format!("/proc/{}/ns/net", process.id());
-        let until = Instant::now() + SOON;
+        let until = Instant::now() + TIMEOUT;
         while std::fs::read_link(&theirs).unwrap() == ours {
             assert!(Instant::now() < until, "no network namespace");
             std::thread::sleep(Duration::from_millis(5));
@@ -290,7 +289,7 @@ impl Agent {
         command.args(["--pdeathsig", "KILL", "ssh-agent", "-D", "-a"]).arg(&socket);
         let process = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
         let agent = Self { process, dir };
-        let until = Instant::now() + SOON;
+        let until = Instant::now() + TIMEOUT;
         while !socket.exists() {
             assert!(Instant::now() < until, "no agent");
             std::thread::sleep(Duration::from_millis(10));

@@ -1,4 +1,4 @@
-//! Sessions with a real server on this machine: who gets in, whom we believe, what happens when it goes wrong.
+//! Tests authentication, host key verification and error handling against a real local `sshd`.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,10 +11,10 @@ use castrum_transport::{
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::support::{Agent, KeyPair, SOON, Server, Setup, run};
+use crate::support::{Agent, KeyPair, Server, Setup, TIMEOUT, run};
 
 async fn connect(server: &Server) -> Session {
-    Session::connect(&server.target(), &server.auth(), server.pinned(), SOON).await.unwrap()
+    Session::connect(&server.target(), &server.auth(), server.pinned(), TIMEOUT).await.unwrap()
 }
 
 async fn whoami(session: &Session) -> String {
@@ -63,19 +63,20 @@ async fn output_is_capped_and_large_input_flows() {
 async fn keys_come_from_memory_agent_and_files() {
     let server = Server::start();
     let dir = tempfile::tempdir().unwrap();
-    let stranger = KeyPair::new(dir.path().join("stranger"), "ed25519", "");
+    let unauthorized = KeyPair::new(dir.path().join("unauthorized"), "ed25519", "");
     let locked = KeyPair::new(dir.path().join("locked"), "ed25519", "secret");
     let rsa = KeyPair::new(dir.path().join("rsa"), "rsa", "");
     let accepted = [&server.client, &locked, &rsa].map(KeyPair::public_line).join("\n");
     std::fs::write(server.path("authorized_keys"), accepted).unwrap();
-    let nobody = HostKeyPolicy::Pinned(vec![]);
-    let unpinned = Session::connect(&server.target(), &server.auth(), nobody, SOON).await.unwrap_err();
+    let no_pins = HostKeyPolicy::Pinned(vec![]);
+    let unpinned = Session::connect(&server.target(), &server.auth(), no_pins, TIMEOUT).await.unwrap_err();
     assert_eq!(unpinned.kind(), SshErrorKind::Local, "without a pin there is no connection at all");
 
-    let login =
-        async |auth: Auth| Session::connect(&server.target(), &auth, server.pinned(), SOON).await.map(|_| ());
-    login(Auth::default().with_key(stranger.private()).with_key(server.client.private())).await.unwrap();
-    login(Auth::default().with_files([stranger.0.clone(), server.client.0.clone()])).await.unwrap();
+    let login = async |auth: Auth| {
+        Session::connect(&server.target(), &auth, server.pinned(), TIMEOUT).await.map(|_| ())
+    };
+    login(Auth::default().with_key(unauthorized.private()).with_key(server.client.private())).await.unwrap();
+    login(Auth::default().with_files([unauthorized.0.clone(), server.client.0.clone()])).await.unwrap();
 
     let refused = login(Auth::default().with_files([locked.0.clone(), rsa.0.clone()])).await.unwrap_err();
     assert_eq!(refused.kind(), SshErrorKind::Refused);
@@ -85,11 +86,12 @@ async fn keys_come_from_memory_agent_and_files() {
     assert!(refused.hint().unwrap().contains("authorized_keys"));
 
     for key in [&locked, &rsa, &server.client] {
-        let agent = Agent::with(&[&stranger, key]);
+        let agent = Agent::with(&[&unauthorized, key]);
         login(Auth::default().with_agent(agent.socket())).await.unwrap();
         let listed = Auth::default().with_agent(agent.socket()).with_files([key.0.clone()]).only_listed();
         login(listed).await.unwrap();
-        let other = Auth::default().with_agent(agent.socket()).with_files([stranger.0.clone()]).only_listed();
+        let other =
+            Auth::default().with_agent(agent.socket()).with_files([unauthorized.0.clone()]).only_listed();
         assert_eq!(login(other).await.unwrap_err().kind(), SshErrorKind::Refused);
     }
 }
@@ -103,7 +105,7 @@ async fn key_files_that_others_may_read_are_not_used() {
     let server = Server::start();
     run(&["chmod", "644", server.client.0.to_str().unwrap()]);
     let auth = Auth::default().with_files([server.client.0.clone()]);
-    let refused = Session::connect(&server.target(), &auth, server.pinned(), SOON).await.unwrap_err();
+    let refused = Session::connect(&server.target(), &auth, server.pinned(), TIMEOUT).await.unwrap_err();
     assert!(refused.to_string().contains("others may read it (mode 644)"), "{refused}");
 }
 
@@ -112,7 +114,7 @@ async fn a_wrong_host_key_is_refused_with_both_fingerprints() {
     let server = Server::start();
     let other = KeyPair::new(server.path("other"), "ed25519", "");
     let policy = HostKeyPolicy::Pinned(vec![other.public()]);
-    let error = Session::connect(&server.target(), &server.auth(), policy, SOON).await.unwrap_err();
+    let error = Session::connect(&server.target(), &server.auth(), policy, TIMEOUT).await.unwrap_err();
     assert!(matches!(error, SshError::HostKeyMismatch { .. }), "{error}");
     for key in [&server.host, &other] {
         let shown = run(&["ssh-keygen", "-l", "-f", key.0.to_str().unwrap()]);
@@ -120,18 +122,18 @@ async fn a_wrong_host_key_is_refused_with_both_fingerprints() {
         assert!(error.to_string().contains(fingerprint), "{error} lacks {fingerprint}");
     }
     let log = std::fs::read_to_string(server.path("log")).unwrap();
-    assert!(!log.contains("Accepted"), "nothing is said to a host with a wrong key: {log}");
+    assert!(!log.contains("Accepted"), "the client must not authenticate to a host with a wrong key: {log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn known_hosts_decide_and_the_type_of_key_on_record_is_asked_for() {
+async fn client_requests_the_host_key_type_recorded_in_known_hosts() {
     let dir = tempfile::tempdir().unwrap();
     let ecdsa = KeyPair::new(dir.path().join("ecdsa"), "ecdsa", "");
     let server =
         Server::with(&Setup { config: format!("HostKey {}\n", ecdsa.0.display()), ..Setup::default() });
     let file = dir.path().join("known_hosts");
     let policy = || HostKeyPolicy::KnownHosts(KnownHosts { files: vec![file.clone()], alias: None });
-    let login = async || Session::connect(&server.target(), &server.auth(), policy(), SOON).await;
+    let login = async || Session::connect(&server.target(), &server.auth(), policy(), TIMEOUT).await;
     let unknown = login().await.unwrap_err();
     assert!(matches!(unknown, SshError::HostKeyUnknown { .. }), "{unknown}");
     assert!(unknown.hint().unwrap().contains(&server.host.public_line()));
@@ -157,11 +159,11 @@ impl HostKeyProof for Verifier {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_first_contact_is_used_only_after_its_proof_was_verified() {
+async fn unknown_host_key_is_accepted_only_with_a_valid_proof() {
     let verifier = Arc::new(Verifier(Mutex::default()));
     let policy = HostKeyPolicy::Proven(verifier.clone());
     let server = Server::start();
-    let login = async || Session::connect(&server.target(), &server.auth(), policy.clone(), SOON).await;
+    let login = async || Session::connect(&server.target(), &server.auth(), policy.clone(), TIMEOUT).await;
     let missing = login().await.unwrap_err();
     assert!(matches!(missing, SshError::HostKeyProofMissing { .. }), "{missing}");
     assert_eq!(missing.kind(), SshErrorKind::Unreachable, "the machine may still be starting");
@@ -172,7 +174,7 @@ async fn a_first_contact_is_used_only_after_its_proof_was_verified() {
     admin.check(write, good, &Limits::default()).await.unwrap();
     assert_eq!(whoami(&login().await.unwrap()).await, "root");
 
-    admin.check(write, "good somebody else\n", &Limits::default()).await.unwrap();
+    admin.check(write, "good for another key\n", &Limits::default()).await.unwrap();
     let forged = login().await.unwrap_err();
     assert!(matches!(forged, SshError::HostKeyUnproven { .. }), "{forged}");
     assert!(forged.to_string().contains("man in the middle"), "{forged}");
@@ -180,7 +182,7 @@ async fn a_first_contact_is_used_only_after_its_proof_was_verified() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_users_configuration_leads_to_the_host() {
+async fn ssh_config_alias_resolves_to_the_host() {
     let server = Server::start();
     let ssh = server.path(".ssh");
     std::fs::create_dir(&ssh).unwrap();
@@ -191,18 +193,18 @@ async fn the_users_configuration_leads_to_the_host() {
          HostKeyAlias box\n UserKnownHostsFile ~/known\n StrictHostKeyChecking no\n",
         server.port
     );
-    let config = ClientConfig::parse(&text, server.dir.path(), "nobody").unwrap();
+    let config = ClientConfig::parse(&text, server.dir.path(), "unused").unwrap();
     let request =
         RouteRequest { name: "box".into(), port: None, user: None, auth: Auth::default(), policy: None };
-    let session = Session::open(&config.route(&request).unwrap(), SOON).await.unwrap();
+    let session = Session::open(&config.route(&request).unwrap(), TIMEOUT).await.unwrap();
     assert_eq!(whoami(&session).await, "root");
     std::fs::write(server.path("known"), "").unwrap();
-    let error = Session::open(&config.route(&request).unwrap(), SOON).await.unwrap_err();
+    let error = Session::open(&config.route(&request).unwrap(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, SshError::HostKeyUnknown { .. }), "`no` must not weaken it: {error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_is_followed_and_dropping_it_ends_the_command() {
+async fn output_is_streamed_and_dropping_the_stream_ends_the_command() {
     let server = Server::start();
     let session = connect(&server).await;
     let command = "trap 'echo gone > /run/ended' PIPE; echo first; echo second >&2; while sleep 0.05; do echo . || break; done; echo gone > /run/ended";
@@ -225,7 +227,7 @@ async fn a_log_is_followed_and_dropping_it_ends_the_command() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tunnel_is_a_socket() {
+async fn tunnel_forwards_data_in_both_directions() {
     let server = Server::start();
     let session = connect(&server).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -235,7 +237,7 @@ async fn a_tunnel_is_a_socket() {
         let (mut reader, mut writer) = socket.split();
         tokio::io::copy(&mut reader, &mut writer).await.unwrap()
     });
-    let mut tunnel = session.tunnel("127.0.0.1", port, SOON).await.unwrap();
+    let mut tunnel = session.tunnel("127.0.0.1", port, TIMEOUT).await.unwrap();
     drop(session);
     let sent = vec![42; 3_000_000];
     let (mut reader, mut writer) = tokio::io::split(&mut tunnel);
@@ -249,7 +251,7 @@ async fn a_tunnel_is_a_socket() {
     assert!(back == sent, "{} of {} bytes", back.len(), sent.len());
     assert_eq!(echo.await.unwrap(), 3_000_000);
     let session = connect(&server).await;
-    let closed = session.tunnel("127.0.0.1", 1, SOON).await.err().unwrap();
+    let closed = session.tunnel("127.0.0.1", 1, TIMEOUT).await.err().unwrap();
     assert_eq!(closed.kind(), SshErrorKind::Refused);
     assert!(closed.hint().unwrap().contains("AllowTcpForwarding"));
 }
@@ -260,16 +262,16 @@ async fn a_tunnel_of_a_lost_session_is_not_an_end_of_file() {
     let session = connect(&server).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let mut tunnel = session.tunnel("127.0.0.1", port, SOON).await.unwrap();
+    let mut tunnel = session.tunnel("127.0.0.1", port, TIMEOUT).await.unwrap();
     let (_held, _) = listener.accept().await.unwrap();
     let filled = tokio::time::timeout(Duration::from_secs(2), tunnel.write_all(&vec![0; 64 << 20])).await;
-    assert!(filled.is_err(), "nobody reads, so the window must fill");
+    assert!(filled.is_err(), "the peer does not read, so the window must fill");
     server.kill();
     let (mut reader, mut writer) = tokio::io::split(tunnel);
     let mut buffer = [0; 16];
     let writing = writer.write_all(&[1; 8]);
     let both = async { tokio::join!(reader.read(&mut buffer), writing) };
-    let (read, wrote) = tokio::time::timeout(SOON, both).await.unwrap();
+    let (read, wrote) = tokio::time::timeout(TIMEOUT, both).await.unwrap();
     assert_eq!(read.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     assert_eq!(wrote.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 }
@@ -326,7 +328,7 @@ async fn a_server_killed_in_mid_stream_is_noticed_at_once() {
 async fn a_hung_server_hits_the_deadline_and_leaves_no_socket() {
     let server = Server::start();
     let session = connect(&server).await;
-    let limits = Limits::within(Duration::from_secs(2));
+    let limits = Limits::time_limit(Duration::from_secs(2));
     let before = Instant::now();
     // Several at once, so that more is on its way than the sockets of both sides hold, and writing itself hangs.
     let endless = || Stdin::reader(tokio::io::repeat(1));
@@ -346,7 +348,7 @@ async fn a_hung_server_hits_the_deadline_and_leaves_no_socket() {
     drop(session);
     let until = Instant::now() + Duration::from_secs(10);
     while sockets_to(server.port) > 0 {
-        assert!(Instant::now() < until, "the connection stays open although nobody holds the session");
+        assert!(Instant::now() < until, "the connection is still open after the session was dropped");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let second = Duration::from_secs(1);
@@ -368,11 +370,11 @@ fn sockets_to(port: u16) -> usize {
 }
 
 #[tokio::test]
-async fn what_cannot_be_reached_is_told_with_a_hint() {
+async fn connection_errors_are_classified_and_have_hints() {
     let auth = Auth::default();
     let policy = || HostKeyPolicy::KnownHosts(KnownHosts::default());
     let mut target = server_target();
-    let closed = Session::connect(&target, &auth, policy(), SOON).await.unwrap_err();
+    let closed = Session::connect(&target, &auth, policy(), TIMEOUT).await.unwrap_err();
     assert_eq!(closed.kind(), SshErrorKind::Unreachable);
     assert!(closed.hint().unwrap().contains("is sshd running"));
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -385,7 +387,7 @@ async fn what_cannot_be_reached_is_told_with_a_hint() {
         socket.shutdown().await.unwrap();
         second.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
     });
-    let other = Session::connect(&target, &auth, policy(), SOON).await.unwrap_err();
+    let other = Session::connect(&target, &auth, policy(), TIMEOUT).await.unwrap_err();
     assert!(matches!(other, SshError::Handshake { .. }), "{other}");
     web.await.unwrap();
 }

@@ -1,173 +1,191 @@
-//! Members: who has a vote, as it is and as it is written down, and what must hold of every change of that.
+//! Membership invariants. Tracks the actual and the recorded members, and checks every membership change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use castrum_model::membership::{Charter, Charters, MemberChange};
+use castrum_model::membership::{MemberChange, MemberList, MemberLists};
 use castrum_model::names::{ComponentName, NodeName, Role};
 use castrum_planner::desired::Desired;
 
-use super::{Ground, Watch, known_before, masters};
+use super::{InvariantChecker, StepContext, known_before, masters};
 
-/// One member: another machine of the name is another.
+/// A member's name and address. A replacement machine with the same name is a different member.
 type Member = (NodeName, IpAddr);
 
-/// Who the members are.
+/// The members of each component.
 #[derive(Debug, Default)]
 pub(super) struct Members {
-    /// As it is written down.
-    charters: Charters,
-    /// As it is, of what one member is asked to change.
-    benches: BTreeMap<ComponentName, Bench>,
+    /// The member lists recorded in the lock file.
+    member_lists: MemberLists,
+    /// The actual members of each component that is changed through member operations.
+    actual: BTreeMap<ComponentName, MemberSet>,
 }
 
 /// The members of one component.
 #[derive(Debug, Default)]
-struct Bench {
+struct MemberSet {
     voters: BTreeSet<Member>,
     learners: BTreeSet<Member>,
 }
 
 const ONE_AT_A_TIME: &str = "members are changed one at a time";
-const MAJORITY: &str = "members are changed by a majority, and leave one";
+const MAJORITY: &str = "membership changes need and keep a majority";
 
 impl Members {
-    /// What a node has a seat in, at whichever address.
-    pub(super) fn seat_of(&self, node: &NodeName) -> Option<&ComponentName> {
-        let written = self.charters.iter().find(|(_, charter)| charter.seats.contains_key(node));
-        written.map(|(name, _)| name).or_else(|| self.is_on_a_bench(node))
+    /// A component that has `node` as a recorded or actual member, at any address.
+    pub(super) fn membership_of(&self, node: &NodeName) -> Option<&ComponentName> {
+        let written =
+            self.member_lists.iter().find(|(_, member_list)| member_list.members.contains_key(node));
+        written.map(|(name, _)| name).or_else(|| self.actual_membership_of(node))
     }
 
-    fn is_on_a_bench(&self, node: &NodeName) -> Option<&ComponentName> {
-        let sits = |bench: &Bench| bench.voters.iter().chain(&bench.learners).any(|(name, _)| name == node);
-        self.benches.iter().find(|(_, bench)| sits(bench)).map(|(name, _)| name)
+    fn actual_membership_of(&self, node: &NodeName) -> Option<&ComponentName> {
+        let is_member =
+            |set: &MemberSet| set.voters.iter().chain(&set.learners).any(|(name, _)| name == node);
+        self.actual.iter().find(|(_, set)| is_member(set)).map(|(name, _)| name)
     }
 }
 
-impl Bench {
-    /// Changes who its members are. Whether it was otherwise before: whoever is asked twice does it once.
-    fn change(&mut self, what: MemberChange, member: &Member) -> bool {
-        match what {
-            MemberChange::Admit => !self.voters.contains(member) && self.learners.insert(member.clone()),
+impl MemberSet {
+    /// Applies a membership change and returns whether it had an effect. Changes are idempotent.
+    fn change(&mut self, change: MemberChange, member: &Member) -> bool {
+        match change {
+            MemberChange::Add => !self.voters.contains(member) && self.learners.insert(member.clone()),
             MemberChange::Promote => self.learners.remove(member) && self.voters.insert(member.clone()),
-            MemberChange::Expel => self.voters.remove(member) | self.learners.remove(member),
+            MemberChange::Remove => self.voters.remove(member) | self.learners.remove(member),
         }
     }
 }
 
-impl Watch {
-    /// It was written down who the members of a component are, or are to be.
-    pub(in crate::simulation) fn chartered(
+impl InvariantChecker {
+    /// Processes a member list that was written to the lock file.
+    pub(in crate::simulation) fn on_member_list(
         &mut self,
-        ground: &Ground<'_>,
+        context: &StepContext<'_>,
         component: &ComponentName,
-        charter: &Charter,
+        member_list: &MemberList,
     ) {
         let members = &mut self.members;
         let changing =
-            |(name, other): &(&ComponentName, &Charter)| *name != component && other.change.is_some();
-        let beside = members.charters.iter().find(changing).map(|(name, _)| name.clone());
-        members.charters.insert(component.clone(), charter.clone());
-        if ground.desired.renderer.is_asked_for(component, MemberChange::Admit) {
-            members.benches.entry(component.clone()).or_insert_with(|| {
-                let voters = charter.seats.iter().map(|(node, seat)| (node.clone(), seat.address));
-                Bench { voters: voters.collect(), ..Bench::default() }
+            |(name, other): &(&ComponentName, &MemberList)| *name != component && other.change.is_some();
+        let concurrent = members.member_lists.iter().find(changing).map(|(name, _)| name.clone());
+        members.member_lists.insert(component.clone(), member_list.clone());
+        if context.desired.renderer.has_member_script(component, MemberChange::Add) {
+            members.actual.entry(component.clone()).or_insert_with(|| {
+                let voters = member_list.members.iter().map(|(node, member)| (node.clone(), member.address));
+                MemberSet { voters: voters.collect(), ..MemberSet::default() }
             });
         }
-        if let (Some(other), true, 1) = (beside, charter.change.is_some(), ground.hands) {
-            self.find(ONE_AT_A_TIME, format!("those of {component} while those of {other} are"));
+        if let (Some(other), true, 1) = (concurrent, member_list.change.is_some(), context.cli_count) {
+            self.violation(
+                ONE_AT_A_TIME,
+                format!("members of {component} changed at the same time as members of {other}"),
+            );
         }
     }
 
-    /// Those with a vote in a component; where nobody is asked for it, all masters.
+    /// The voting members of a component, or all masters if the component has no member operations.
     pub(super) fn voters(&self, desired: &Desired, component: &ComponentName) -> Vec<NodeName> {
-        match self.members.benches.get(component) {
-            Some(bench) => bench.voters.iter().map(|(node, _)| node.clone()).collect(),
+        match self.members.actual.get(component) {
+            Some(set) => set.voters.iter().map(|(node, _)| node.clone()).collect(),
             None => masters(desired).cloned().collect(),
         }
     }
 
-    /// A machine is made only when there is no member of its name any more.
-    pub(super) fn made_beside_itself(&mut self, node: &NodeName) {
-        if let Some(component) = self.members.is_on_a_bench(node) {
-            let what = format!("{node} is made and a member of {component} already");
-            self.find("the dead are expelled before their successors are made", what);
+    /// Checks that no member with this name remains when a machine is created.
+    pub(super) fn check_not_a_member(&mut self, node: &NodeName) {
+        if let Some(component) = self.members.actual_membership_of(node) {
+            let detail = format!("{node} was created while still a member of {component}");
+            self.violation("dead members are removed before they are re-created", detail);
         }
     }
 
-    /// A member did what it was asked to.
-    pub(super) fn seated(
+    /// Checks a member operation that the node `executor` completed.
+    pub(super) fn on_member_operation(
         &mut self,
-        ground: &Ground<'_>,
-        (asked, component): (&NodeName, &ComponentName),
-        (what, member): (MemberChange, &Member),
+        context: &StepContext<'_>,
+        (executor, component): (&NodeName, &ComponentName),
+        (change, member): (MemberChange, &Member),
     ) {
-        let known = known_before(ground.desired, self.tracks[asked].published.1);
-        let (before, all) = self.serving(ground, component, known);
-        let Some(bench) = self.members.benches.get_mut(component) else { return };
-        let has_vote = bench.voters.iter().any(|(voter, _)| voter == asked);
-        let beside = bench.learners.iter().find(|learner| *learner != member).cloned();
-        if !bench.change(what, member) {
+        let known_at = known_before(context.desired, self.nodes[executor].published.1);
+        let (before, all) = self.serving(context, component, known_at);
+        let Some(set) = self.members.actual.get_mut(component) else { return };
+        let has_vote = set.voters.iter().any(|(voter, _)| voter == executor);
+        let other_learner = set.learners.iter().find(|learner| *learner != member).cloned();
+        if !set.change(change, member) {
             return;
         }
-        let said = format!("{asked} was to {} {}", what.as_str(), member.0);
+        let detail = format!("{executor} ran `{}` for {}", change.as_str(), member.0);
         if !has_vote {
-            self.find("only who has a vote changes members", said.clone());
+            self.violation("only voters change the membership", detail.clone());
         }
         if before * 2 <= all {
-            self.find(MAJORITY, format!("{said} of {component}: {before} of {all} serve"));
+            self.violation(MAJORITY, format!("{detail} in {component}: {before} of {all} serve"));
         }
-        match what {
-            MemberChange::Admit => {
-                if let Some((learner, _)) = beside {
-                    self.find(ONE_AT_A_TIME, format!("{said} beside {learner}"));
+        match change {
+            MemberChange::Add => {
+                if let Some((learner, _)) = other_learner {
+                    self.violation(ONE_AT_A_TIME, format!("{detail} while {learner} is a learner"));
                 }
-                let gone = |node: &NodeName| self.tracks.get(node)?.gone;
-                let voters = self.voters(ground.desired, component);
-                if let Some(dead) = voters.iter().find(|voter| gone(voter).is_some_and(|at| at < known)) {
-                    self.find("the dead are expelled first", format!("{said} beside {dead}, which is gone"));
+                let gone = |node: &NodeName| self.nodes.get(node)?.gone_since;
+                let voters = self.voters(context.desired, component);
+                if let Some(dead) = voters.iter().find(|voter| gone(voter).is_some_and(|at| at < known_at)) {
+                    self.violation(
+                        "dead members are removed first",
+                        format!("{detail} while the dead {dead} is a member"),
+                    );
                 }
             }
-            MemberChange::Promote if !self.tracks[&member.0].was_healthy.contains(component) => {
-                self.find("who gets a vote has caught up", said);
+            MemberChange::Promote if !self.nodes[&member.0].was_healthy.contains(component) => {
+                self.violation("learners catch up before promotion", detail);
             }
             MemberChange::Promote => {}
-            MemberChange::Expel => {
-                let (after, all) = self.serving(ground, component, known);
+            MemberChange::Remove => {
+                let (after, all) = self.serving(context, component, known_at);
                 if after * 2 <= all {
-                    self.find(MAJORITY, format!("{said} of {component}: {after} of {all} are left"));
+                    self.violation(MAJORITY, format!("{detail} in {component}: {after} of {all} are left"));
                 }
             }
         }
     }
 
-    /// How many of those with a vote serve, and how many there are.
+    /// The number of serving voters and the total number of voters.
     fn serving(
         &self,
-        ground: &Ground<'_>,
+        context: &StepContext<'_>,
         component: &ComponentName,
-        known: castrum_model::names::Timestamp,
+        known_at: castrum_model::names::Timestamp,
     ) -> (usize, usize) {
-        let voters = self.voters(ground.desired, component);
-        (voters.iter().filter(|voter| self.serves(voter, component, known)).count(), voters.len())
+        let voters = self.voters(context.desired, component);
+        (voters.iter().filter(|voter| self.serves(voter, component, known_at)).count(), voters.len())
     }
 
-    /// In the end all that are declared are members, with a vote, and nobody else is.
-    pub(in crate::simulation) fn settled(&mut self, desired: &Desired, charters: &Charters) {
+    /// Checks that the voting members are exactly the declared masters at the end of a step.
+    pub(in crate::simulation) fn check_final_members(
+        &mut self,
+        desired: &Desired,
+        member_lists: &MemberLists,
+    ) {
         let declared = |role: Role| desired.nodes.iter().filter(move |(_, node)| node.role == role);
         let masters: BTreeSet<NodeName> = declared(Role::Master).map(|(name, _)| name.clone()).collect();
-        for (component, charter) in charters {
-            let voters: BTreeSet<NodeName> = charter.voters().map(|(node, _)| node.clone()).collect();
-            let is: BTreeSet<NodeName> = self.voters(desired, component).into_iter().collect();
-            let all = charter.seats.len() == voters.len() && charter.change.is_none();
-            if !all || voters != masters || is != masters {
-                let what = format!("{component}: {charter:?} is written down, and {is:?} are members");
-                self.find("all masters are members, and nobody else", what);
+        for (component, member_list) in member_lists {
+            let voters: BTreeSet<NodeName> = member_list.voters().map(|(node, _)| node.clone()).collect();
+            let actual: BTreeSet<NodeName> = self.voters(desired, component).into_iter().collect();
+            let all = member_list.members.len() == voters.len() && member_list.change.is_none();
+            if !all || voters != masters || actual != masters {
+                let detail =
+                    format!("{component}: the lock file has {member_list:?}, but the members are {actual:?}");
+                self.violation("the members are exactly the masters", detail);
             }
         }
-        let mut founders = desired.state.bootstrap_nodes().iter();
-        if let Some((component, founder)) = founders.find(|(_, founder)| !masters.contains(*founder)) {
-            self.find("whoever comes joins through a master", format!("{component}: {founder} is none"));
+        let mut bootstrap_nodes = desired.state.bootstrap_nodes().iter();
+        if let Some((component, bootstrap_node)) =
+            bootstrap_nodes.find(|(_, bootstrap_node)| !masters.contains(*bootstrap_node))
+        {
+            self.violation(
+                "bootstrap nodes are masters",
+                format!("{component}: {bootstrap_node} is not a master"),
+            );
         }
     }
 }

@@ -1,10 +1,10 @@
-//! What the watch finds and what it does not, told happening by happening.
+//! Feeds hand-written event sequences to the invariant checker.
 
-use castrum_model::membership::{Charter, MemberChange, Pending, Seat, Since};
+use castrum_model::membership::{Member, MemberChange, MemberList, MemberOrigin, PendingMemberChange};
 use castrum_model::names::{ComponentName, Timestamp};
-use castrum_provider_sim::{Happened, Happening};
+use castrum_provider_sim::{SimEvent, SimEventKind};
 
-use super::{Deed, Ground, Watch};
+use super::{InvariantChecker, ScenarioCommand, StepContext};
 use crate::cluster::small;
 use crate::fixture::name;
 
@@ -12,51 +12,62 @@ fn component(text: &str) -> ComponentName {
     text.parse().expect("a name")
 }
 
-/// What is found once all of that has happened, one thing after the other.
-fn found(happened: &[(&str, Happened)], charters: &[Charter]) -> Vec<&'static str> {
+/// The invariants that a sequence of events violates.
+fn violated_invariants(events: &[(&str, SimEventKind)], member_lists: &[MemberList]) -> Vec<&'static str> {
     let desired = small(2).desired();
-    let (quiet, dies, late_ms, deed) = (false, false, 0, &Deed::Again);
-    let ground = Ground { desired: &desired, hands: 1, quiet, dies, late_ms, deed };
-    let mut watch = Watch::default();
-    for charter in charters {
-        watch.chartered(&ground, &component("store"), charter);
+    let (fault_free, has_kills, stale_ms, command) = (false, false, 0, &ScenarioCommand::Reapply);
+    let context = StepContext { desired: &desired, cli_count: 1, fault_free, has_kills, stale_ms, command };
+    let mut checker = InvariantChecker::default();
+    for member_list in member_lists {
+        checker.on_member_list(&context, &component("store"), member_list);
     }
-    for (nth, (node, what)) in (1..).zip(happened) {
+    for (nth, (node, what)) in (1..).zip(events) {
         let (at, node, what) = (Timestamp(nth * 100_000), name(node), what.clone());
-        watch.happened(&ground, &Happening { at, node, what });
+        checker.on_event(&context, &SimEvent { at, node, kind: what });
     }
-    watch.findings.into_iter().map(|finding| finding.rule).collect()
+    checker.findings.into_iter().map(|finding| finding.rule).collect()
 }
 
 #[test]
-fn what_is_for_another_machine_of_the_name_opens_nothing() {
+fn manifest_for_a_previous_machine_enables_no_components() {
     let all = || vec![component("runtime"), component("engine")];
-    let (made, healthy) = (Happened::Made, Happened::Healthy(component("runtime")));
-    let again = [("agents-1", made.clone()), ("agents-1", healthy), ("agents-1", made)];
-    let with = |last: Happened| found(&[&again[..], &[("agents-1", last)]].concat(), &[]);
-    assert_eq!(with(Happened::PublishedForAnother(2)), Vec::<&str>::new());
-    assert_eq!(with(Happened::Published(2, all())), ["the order of waves"]);
+    let (created, healthy) = (SimEventKind::Created, SimEventKind::Healthy(component("runtime")));
+    let again = [("agents-1", created.clone()), ("agents-1", healthy), ("agents-1", created)];
+    let with = |last: SimEventKind| violated_invariants(&[&again[..], &[("agents-1", last)]].concat(), &[]);
+    assert_eq!(with(SimEventKind::PublishedForOtherMachine(2)), Vec::<&str>::new());
+    assert_eq!(with(SimEventKind::Published(2, all())), ["waves follow dependency order"]);
 }
 
 #[test]
-fn a_member_is_changed_by_a_majority_and_removed_only_when_it_is_none() {
+fn member_removal_needs_a_majority_and_precedes_machine_removal() {
     let address = |nth: u8| std::net::IpAddr::from([10, 0, 0, nth]);
-    let seat = |nth| Seat { address: address(nth), since: Since::Founding, learning: false };
-    let seats = (1..=3).map(|nth| (name(&format!("masters-{nth}")), seat(nth)));
-    let first = Charter { seats: seats.collect(), ..Charter::default() };
-    let (what, node) = (MemberChange::Expel, name("masters-3"));
-    let order = first.asking(Pending { asked: name("masters-1"), what, node, address: address(3) });
-    let charters = [first, order];
-    let whole = ["masters-1", "masters-2", "masters-3"];
-    let whole = whole.map(|node| (node, Happened::Healthy(component("store"))));
-    let expelled = ("masters-1", Happened::Seated(component("store"), what, name("masters-3"), address(3)));
-    let with = |more: &[(&str, Happened)]| found(&[&whole[..], more].concat(), &charters);
-    assert_eq!(with(std::slice::from_ref(&expelled)), Vec::<&str>::new());
-    let removed = ("masters-3", Happened::Gone(true));
-    let found_then = with(&[removed]);
-    assert_eq!(found_then, ["no member is removed before it is expelled", "what is declared is not removed"]);
-    let asked = Happened::Published(1, Vec::new());
-    let off = [("masters-2", Happened::Off), ("masters-3", Happened::Off), ("masters-1", asked)];
-    let majority = "members are changed by a majority, and leave one";
-    assert_eq!(with(&[&off[..], &[expelled]].concat()), [majority, majority]);
+    let member = |nth| Member { address: address(nth), origin: MemberOrigin::Bootstrap, is_learner: false };
+    let members = (1..=3).map(|nth| (name(&format!("masters-{nth}")), member(nth)));
+    let first = MemberList { members: members.collect(), ..MemberList::default() };
+    let (what, node) = (MemberChange::Remove, name("masters-3"));
+    let removing = first.begin_change(PendingMemberChange {
+        executor: name("masters-1"),
+        kind: what,
+        node,
+        address: address(3),
+    });
+    let member_lists = [first, removing];
+    let healthy = ["masters-1", "masters-2", "masters-3"];
+    let healthy = healthy.map(|node| (node, SimEventKind::Healthy(component("store"))));
+    let member_removed =
+        ("masters-1", SimEventKind::MembersChanged(component("store"), what, name("masters-3"), address(3)));
+    let with =
+        |more: &[(&str, SimEventKind)]| violated_invariants(&[&healthy[..], more].concat(), &member_lists);
+    assert_eq!(with(std::slice::from_ref(&member_removed)), Vec::<&str>::new());
+    let removed = ("masters-3", SimEventKind::Deleted(true));
+    let violations = with(&[removed]);
+    assert_eq!(violations, ["members are removed before their machines", "declared nodes are not removed"]);
+    let published = SimEventKind::Published(1, Vec::new());
+    let off = [
+        ("masters-2", SimEventKind::PoweredOff),
+        ("masters-3", SimEventKind::PoweredOff),
+        ("masters-1", published),
+    ];
+    let majority = "membership changes need and keep a majority";
+    assert_eq!(with(&[&off[..], &[member_removed]].concat()), [majority, majority]);
 }

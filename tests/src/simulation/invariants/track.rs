@@ -1,77 +1,78 @@
-//! What is known of one node, by all that happened to it.
+//! The state of one node, reconstructed from its events.
 
 use std::collections::BTreeSet;
 
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, Role, Timestamp};
-use castrum_provider_sim::{Happened, Trouble};
+use castrum_provider_sim::{NodeFaults, SimEventKind};
 
-/// What is known of one node.
+/// The invariant checker's view of one node.
 #[derive(Debug, Default)]
-pub(super) struct Track {
-    /// What is healthy on it now, and what was since its machine was made.
+pub(super) struct TrackedNode {
+    /// The components that are healthy now.
     pub(super) healthy: BTreeSet<ComponentName>,
     pub(super) was_healthy: BTreeSet<ComponentName>,
     pub(super) opened: BTreeSet<ComponentName>,
-    /// What it is a member of for others.
+    /// The components that the node has joined as a member.
     pub(super) joined: BTreeSet<ComponentName>,
     pub(super) published: (u64, Timestamp),
-    pub(super) took_up: u64,
-    /// When it took that up, if something was wrong with it when it should have.
-    pub(super) late: Option<Timestamp>,
-    /// What is being replaced on it by a change.
-    pub(super) by_hand: BTreeSet<ComponentName>,
-    /// Since when something is wrong with it that no installer did.
-    pub(super) impaired: Option<Timestamp>,
-    /// What crashed and is not healthy again.
+    pub(super) accepted_generation: u64,
+    /// When the node accepted its manifest, if a fault delayed that.
+    pub(super) accepted_late_at: Option<Timestamp>,
+    /// The components that a change is restarting.
+    pub(super) restarting: BTreeSet<ComponentName>,
+    /// When the current injected fault began.
+    pub(super) impaired_since: Option<Timestamp>,
+    /// The components that crashed and have not recovered.
     pub(super) crashed: BTreeSet<ComponentName>,
-    /// Whether it hangs.
+    /// Whether the node hangs.
     frozen: bool,
-    /// What is wrong with it beside that.
-    trouble: Trouble,
-    /// When something was last wrong with it.
+    /// The node's other active faults.
+    faults: NodeFaults,
+    /// When the node was last affected by a fault.
     pub(super) last_impaired: Timestamp,
-    /// Since when it has had no power, which every look shows.
-    pub(super) off: Option<Timestamp>,
-    /// Whether it has lost its power, and not all that it carries is healthy again.
-    rises: bool,
-    /// Since when its machine is gone.
-    pub(super) gone: Option<Timestamp>,
-    /// Whether it takes workload.
-    pub(super) granted: Availability,
+    /// When the node lost power. Every observation shows this.
+    pub(super) off_since: Option<Timestamp>,
+    /// Whether the node is still recovering from a power loss.
+    recovering: bool,
+    /// When the machine was deleted or lost.
+    pub(super) gone_since: Option<Timestamp>,
+    /// Whether the node accepts workload.
+    pub(super) availability: Availability,
 }
 
-impl Track {
-    /// Whether what happens to it now is what the last manifest for it was meant to do.
+impl TrackedNode {
+    /// Whether no fault has affected the node since its last manifest was published.
     pub(super) fn is_undisturbed(&self) -> bool {
-        self.impaired.is_none() && self.last_impaired < self.published.1
+        self.impaired_since.is_none() && self.last_impaired < self.published.1
     }
 
-    /// Takes in what befalls it, and what it does.
-    pub(super) fn takes_in(&mut self, at: Timestamp, what: &Happened) {
+    /// Updates the state from an event.
+    pub(super) fn update(&mut self, at: Timestamp, what: &SimEventKind) {
         match what {
-            Happened::Off => {
+            SimEventKind::PoweredOff => {
                 self.impair(at);
-                (self.off, self.healthy, self.frozen, self.rises) = (Some(at), BTreeSet::new(), false, true);
+                (self.off_since, self.healthy, self.frozen, self.recovering) =
+                    (Some(at), BTreeSet::new(), false, true);
             }
-            Happened::On => self.off = None,
-            Happened::Gone(_) => self.gone = Some(at),
-            Happened::Frozen(is) => self.frozen = *is,
-            Happened::Granted(_, want) => self.granted = *want,
-            Happened::Troubled(trouble) => self.trouble = *trouble,
-            Happened::Crashed(component) => {
+            SimEventKind::PoweredOn => self.off_since = None,
+            SimEventKind::Deleted(_) => self.gone_since = Some(at),
+            SimEventKind::Frozen(frozen) => self.frozen = *frozen,
+            SimEventKind::AvailabilitySet(_, want) => self.availability = *want,
+            SimEventKind::FaultsChanged(faults) => self.faults = *faults,
+            SimEventKind::Crashed(component) => {
                 self.healthy.remove(component);
                 self.crashed.insert(component.clone());
                 self.last_impaired = at;
             }
-            Happened::Started(component) => {
-                self.off = None;
+            SimEventKind::Started(component) => {
+                self.off_since = None;
                 self.healthy.remove(component);
             }
-            Happened::Healthy(component) => {
+            SimEventKind::Healthy(component) => {
                 self.healthy.insert(component.clone());
                 self.was_healthy.insert(component.clone());
-                self.by_hand.remove(component);
+                self.restarting.remove(component);
                 if self.crashed.remove(component) {
                     self.last_impaired = at;
                 }
@@ -79,34 +80,36 @@ impl Track {
             _ => {}
         }
         match what {
-            Happened::Frozen(false)
-            | Happened::Troubled(Trouble { unreachable: false, cut_off: false, .. }) => {
-                self.impaired = self.impaired.filter(|_| self.rises);
+            SimEventKind::Frozen(false)
+            | SimEventKind::FaultsChanged(NodeFaults { unreachable: false, cut_off: false, .. }) => {
+                self.impaired_since = self.impaired_since.filter(|_| self.recovering);
             }
-            Happened::Frozen(true) | Happened::Troubled(_) => self.impair(at),
+            SimEventKind::Frozen(true) | SimEventKind::FaultsChanged(_) => self.impair(at),
             _ => {}
         }
     }
 
-    /// Whether nothing serves on it, however healthy that is. Members that one of two can call talk both ways.
-    pub(super) fn is_hindered(&self) -> bool {
-        self.frozen || self.trouble.unreachable && self.trouble.cut_off
+    /// Whether the node cannot serve even with healthy components. Members can still communicate across a
+    /// one-way partition.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.frozen || self.faults.unreachable && self.faults.cut_off
     }
 
-    /// Whether it is still heard to be well, though it is cut off one way: of masters an installer hears by calling them as well.
-    pub(super) fn is_heard(&self, role: Role) -> bool {
-        let Trouble { unreachable, cut_off, .. } = self.trouble;
+    /// Whether heartbeats still arrive. The CLI also polls masters, so a one-way partition does not hide a
+    /// master.
+    pub(super) fn is_reachable(&self, role: Role) -> bool {
+        let NodeFaults { unreachable, cut_off, .. } = self.faults;
         !self.frozen && if role == Role::Master { !(unreachable && cut_off) } else { !cut_off }
     }
 
-    /// All that it carries is healthy again.
-    pub(super) fn recovers(&mut self, at: Timestamp) {
-        (self.impaired, self.last_impaired, self.rises) = (None, at, false);
+    /// Records that all components are healthy again.
+    pub(super) fn recover(&mut self, at: Timestamp) {
+        (self.impaired_since, self.last_impaired, self.recovering) = (None, at, false);
     }
 
     fn impair(&mut self, at: Timestamp) {
-        self.impaired = self.impaired.or(Some(at));
+        self.impaired_since = self.impaired_since.or(Some(at));
         self.last_impaired = at;
-        self.by_hand.clear();
+        self.restarting.clear();
     }
 }

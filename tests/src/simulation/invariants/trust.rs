@@ -1,131 +1,138 @@
-//! Trust: what each node shows, and whom it believes. Nobody is ever refused by those who shall hear it.
+//! Trust invariants. Tracks each node's certificate and trusted keys, and checks that peers never reject each
+//! other.
 
 use std::collections::BTreeMap;
 
-use castrum_model::keys::{Credentials, Keys, Stage};
+use castrum_model::keys::{Credentials, PublicKeys, RotationStage};
 use castrum_model::names::NodeName;
 
-use super::{Ground, Watch, masters};
+use super::{InvariantChecker, StepContext, masters};
 
-/// Who shows and believes what.
+/// The credentials of all nodes.
 #[derive(Debug, Default)]
-pub(super) struct Trust {
-    /// The keys as they are.
-    keys: Keys,
-    nodes: BTreeMap<NodeName, Papers>,
-    /// By which key the newest manifest for each node is signed.
+pub(super) struct TrustState {
+    /// The current keys.
+    keys: PublicKeys,
+    nodes: BTreeMap<NodeName, NodeTrust>,
+    /// The generation and signing key of each node's newest manifest.
     signed: BTreeMap<NodeName, (u64, String)>,
 }
 
-/// What one node shows, and whom it believes.
+/// The certificate issuer and the trusted keys of one node.
 #[derive(Debug, Default)]
-struct Papers {
-    /// The CA that vouches for it; `None` until it has joined.
-    shows: Option<String>,
-    trusts: Vec<String>,
-    checks: Vec<String>,
-    /// Whom it lets in over SSH.
+struct NodeTrust {
+    /// The CA that issued the node's certificate. `None` until the node has joined.
+    issuer: Option<String>,
+    trusted_cas: Vec<String>,
+    verify_keys: Vec<String>,
+    /// The authorized SSH keys.
     logins: Vec<String>,
 }
 
-const REFUSED: &str = "nobody is refused by those who shall hear it";
+const REFUSED: &str = "cluster peers always trust each other";
 
-impl Trust {
-    /// Its boot data tells a machine what there is of keys.
-    pub(super) fn made(&mut self, node: &NodeName) {
-        let (trusts, checks) = (self.keys.authorities.clone(), self.keys.verify_keys.clone());
-        let logins = self.keys.logins.clone();
-        self.nodes.insert(node.clone(), Papers { shows: None, trusts, checks, logins });
+impl TrustState {
+    /// A new machine receives the current keys in its user data.
+    pub(super) fn on_created(&mut self, node: &NodeName) {
+        let (trusted_cas, verify_keys) = (self.keys.authorities.clone(), self.keys.verify_keys.clone());
+        let logins = self.keys.login_keys.clone();
+        self.nodes.insert(node.clone(), NodeTrust { issuer: None, trusted_cas, verify_keys, logins });
     }
 
-    pub(super) fn admitted(&mut self, node: &NodeName) {
-        let papers = self.nodes.entry(node.clone()).or_default();
-        papers.shows = self.keys.authorities.first().cloned();
+    pub(super) fn on_joined(&mut self, node: &NodeName) {
+        let trust = self.nodes.entry(node.clone()).or_default();
+        trust.issuer = self.keys.authorities.first().cloned();
     }
 
-    pub(super) fn gone(&mut self, node: &NodeName) {
+    pub(super) fn on_deleted(&mut self, node: &NodeName) {
         self.nodes.remove(node);
     }
 
-    pub(super) fn signs(&mut self, node: &NodeName, generation: u64) {
+    pub(super) fn on_signed(&mut self, node: &NodeName, generation: u64) {
         let signer = self.keys.verify_keys.first().cloned().unwrap_or_default();
         self.signed.insert(node.clone(), (generation, signer));
     }
 
-    /// One that a node would be refused by, or refuse.
-    fn stranger<'a>(
+    /// Finds a node in `others` that rejects the certificate of `node`, or whose certificate `node` rejects.
+    fn untrusted_peer<'a>(
         &self,
         node: &NodeName,
         mut others: impl Iterator<Item = &'a NodeName>,
     ) -> Option<&'a NodeName> {
         let own = self.nodes.get(node)?;
-        let believes = |papers: &Papers, other: &Papers| {
-            other.shows.as_ref().is_none_or(|authority| papers.trusts.contains(authority))
+        let accepts = |trust: &NodeTrust, other: &NodeTrust| {
+            other.issuer.as_ref().is_none_or(|authority| trust.trusted_cas.contains(authority))
         };
         others.find(|other| {
             let other = self.nodes.get(*other);
-            other.is_some_and(|other| !believes(own, other) || !believes(other, own))
+            other.is_some_and(|other| !accepts(own, other) || !accepts(other, own))
         })
     }
 }
 
-impl Watch {
-    /// The keys came into another stage: everybody has what that takes.
-    pub(in crate::simulation) fn turned(&mut self, ground: &Ground<'_>, keys: &Keys) {
+impl InvariantChecker {
+    /// Checks that every node is ready for the rotation stage that just began.
+    pub(in crate::simulation) fn on_rotation_stage(&mut self, context: &StepContext<'_>, keys: &PublicKeys) {
         self.trust.keys = keys.clone();
         let (authority, key) = (keys.authorities.first(), keys.verify_keys.first());
-        let lacks = |papers: &Papers| match keys.stage {
-            Stage::Overlap => false,
-            Stage::Reissue => {
-                !papers.trusts.iter().any(|trusted| Some(trusted) == authority)
-                    || !papers.checks.iter().any(|checked| Some(checked) == key)
+        let is_unready = |trust: &NodeTrust| match keys.stage {
+            RotationStage::Overlap => false,
+            RotationStage::Reissue => {
+                !trust.trusted_cas.iter().any(|trusted| Some(trusted) == authority)
+                    || !trust.verify_keys.iter().any(|checked| Some(checked) == key)
             }
-            Stage::Steady => papers.shows.is_some() && papers.shows.as_ref() != authority,
+            RotationStage::Steady => trust.issuer.is_some() && trust.issuer.as_ref() != authority,
         };
-        // From the last stage on nobody can log in by the key before.
-        let locked = |papers: &Papers| {
-            keys.stage == Stage::Steady
-                && keys.logins.first().is_some_and(|login| !papers.logins.contains(login))
+        // In the last stage, the old SSH key can no longer be used.
+        let locked = |trust: &NodeTrust| {
+            keys.stage == RotationStage::Steady
+                && keys.login_keys.first().is_some_and(|login| !trust.logins.contains(login))
         };
-        let declared = |node: &NodeName| ground.desired.nodes.contains_key(node);
+        let declared = |node: &NodeName| context.desired.nodes.contains_key(node);
         let behind = self
             .trust
             .nodes
             .iter()
-            .find(|(node, papers)| declared(node) && (lacks(papers) || locked(papers)));
-        if let Some((node, papers)) = behind {
-            let what = format!("{node} in the stage `{}`: {papers:?}", keys.stage.as_str());
-            self.find(REFUSED, what);
+            .find(|(node, trust)| declared(node) && (is_unready(trust) || locked(trust)));
+        if let Some((node, trust)) = behind {
+            let detail = format!("{node} in stage `{}`: {trust:?}", keys.stage.as_str());
+            self.violation(REFUSED, detail);
         }
     }
 
-    /// An agent was started with other keys.
-    pub(super) fn equipped(&mut self, ground: &Ground<'_>, node: &NodeName, credentials: &Credentials) {
-        let papers = self.trust.nodes.entry(node.clone()).or_default();
-        papers.trusts.clone_from(&credentials.authorities);
-        papers.checks.clone_from(&credentials.verify_keys);
-        if !credentials.logins.is_empty() {
-            papers.logins.clone_from(&credentials.logins);
+    /// Checks an agent that restarted with new credentials.
+    pub(super) fn on_credentials_installed(
+        &mut self,
+        context: &StepContext<'_>,
+        node: &NodeName,
+        credentials: &Credentials,
+    ) {
+        let trust = self.trust.nodes.entry(node.clone()).or_default();
+        trust.trusted_cas.clone_from(&credentials.authorities);
+        trust.verify_keys.clone_from(&credentials.verify_keys);
+        if !credentials.login_keys.is_empty() {
+            trust.logins.clone_from(&credentials.login_keys);
         }
         if let Some(certificate) = &credentials.certificate {
-            papers.shows = signer_of(certificate);
+            trust.issuer = signer_of(certificate);
         }
-        if let Some(master) = self.trust.stranger(node, masters(ground.desired)) {
-            self.find(REFUSED, format!("{node} and {master}: {:?}", self.trust.nodes));
+        if let Some(master) = self.trust.untrusted_peer(node, masters(context.desired)) {
+            self.violation(REFUSED, format!("{node} and {master}: {:?}", self.trust.nodes));
         }
     }
 
-    /// A node takes up what is signed by a key that it checks with.
-    pub(super) fn is_signed_for(&mut self, node: &NodeName, generation: u64) {
-        let newest = self.trust.signed.get(node).filter(|(of, _)| *of == generation);
-        let (Some((_, signer)), Some(papers)) = (newest, self.trust.nodes.get(node)) else { return };
-        if !papers.checks.contains(signer) {
-            self.find(REFUSED, format!("{node} was given what is signed by {signer}: {papers:?}"));
+    /// Checks that a node trusts the key that signed the manifest it accepted.
+    pub(super) fn check_signature(&mut self, node: &NodeName, generation: u64) {
+        let newest =
+            self.trust.signed.get(node).filter(|(signed_generation, _)| *signed_generation == generation);
+        let (Some((_, signer)), Some(trust)) = (newest, self.trust.nodes.get(node)) else { return };
+        if !trust.verify_keys.contains(signer) {
+            self.violation(REFUSED, format!("{node} received a manifest signed by {signer}: {trust:?}"));
         }
     }
 }
 
-/// The CA that signed a certificate of the keyring in memory.
+/// Parses the issuing CA from a certificate of the in-memory keyring.
 fn signer_of(certificate: &str) -> Option<String> {
     let (_, rest) = certificate.split_once(" by ")?;
     rest.split_once(" at ").map(|(authority, _)| authority.to_owned())

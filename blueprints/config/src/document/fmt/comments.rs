@@ -8,58 +8,58 @@ use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, options};
 use crate::document::source::{Source, Span};
 use crate::document::tree::{Kind, Node};
 
-/// How many comments are kept in order; no author writes as many.
-pub(super) const COMMENTS: usize = 20_000;
+/// The maximum number of comments that `fmt` handles.
+pub(super) const MAX_COMMENTS: usize = 20_000;
 
 /// A comment as written.
 #[derive(Debug, Clone)]
 pub(super) struct Comment {
-    /// Where its `#` is.
+    /// The byte offset of the `#`.
     pub(super) start: usize,
-    /// Its text from the `#` on.
+    /// The text, including the `#`.
     pub(super) text: String,
 }
 
-/// A comment on a line of its own; `gap`: behind a blank line.
+/// A full-line comment. `gap` is true if a blank line precedes it.
 #[derive(Debug, Clone)]
 pub(super) struct Line {
     pub(super) gap: bool,
     pub(super) text: String,
 }
 
-/// An entry of a map or list with what belongs to it.
+/// A map or list entry with its attached comments.
 #[derive(Debug)]
 pub(super) struct Item<'a> {
-    /// Where its key is, if it has one.
+    /// The span of the key, for a map entry.
     pub(super) key: Option<Span>,
     pub(super) node: &'a Node,
-    /// The entries inside it, by their place in the outline.
+    /// The nested entries, as indexes into the outline.
     pub(super) children: Vec<usize>,
     pub(super) above: Vec<Line>,
     /// Whether there is a blank line before the entry itself.
     pub(super) gap: bool,
-    pub(super) beside: Option<String>,
+    pub(super) trailing: Option<String>,
     pub(super) below: Vec<Line>,
     parent: usize,
     start: usize,
     column: usize,
-    /// The innermost brackets around it.
+    /// The span of the innermost enclosing flow collection.
     brackets: Option<Span>,
 }
 
-/// A document taken apart. The first item is the document itself.
+/// A document flattened into entries with their comments. The first item is the root.
 #[derive(Debug)]
 pub(super) struct Outline<'a> {
     pub(super) items: Vec<Item<'a>>,
-    /// What stands at the top, whatever comes first below it.
+    /// Comments that stay at the top of the file, regardless of key order.
     pub(super) header: Vec<Line>,
     /// Whether a blank line follows the header.
     pub(super) header_gap: bool,
 }
 
-/// Every comment of `source`, or a few more than can be kept in order.
+/// Returns the comments of `source`, at most `MAX_COMMENTS + 1`.
 pub(super) fn comments(source: &Source) -> Vec<Comment> {
-    let options = options! { emit_comments: true, max_buffered_comment_events: COMMENTS + 2 };
+    let options = options! { emit_comments: true, max_buffered_comment_events: MAX_COMMENTS + 2 };
     let events = Parser::new_from_str_with_options(&source.text, options).map_while(Result::ok);
     let comment = |(event, range): (Event<'_>, serde_saphyr::granit_parser::Span)| match event {
         Event::Comment(text, _) => {
@@ -68,27 +68,27 @@ pub(super) fn comments(source: &Source) -> Vec<Comment> {
         }
         _ => None,
     };
-    let mut comments: Vec<Comment> = events.filter_map(comment).take(COMMENTS + 1).collect();
+    let mut comments: Vec<Comment> = events.filter_map(comment).take(MAX_COMMENTS + 1).collect();
     comments.sort_by_key(|comment| comment.start);
     comments
 }
 
-/// Takes the document apart.
+/// Flattens the document and attaches its comments.
 pub(super) fn outline<'a>(source: &Source, root: &'a Node, comments: &[Comment]) -> Outline<'a> {
-    let whole = Item {
+    let root_item = Item {
         key: None,
         node: root,
         children: Vec::new(),
         above: Vec::new(),
         gap: false,
-        beside: None,
+        trailing: None,
         below: Vec::new(),
         parent: 0,
         start: 0,
         column: 0,
         brackets: brackets(root),
     };
-    let mut outline = Outline { items: vec![whole], header: Vec::new(), header_gap: false };
+    let mut outline = Outline { items: vec![root_item], header: Vec::new(), header_gap: false };
     outline.add_children(source, comments, 0);
     let first = outline.items.get(1).map_or(source.text.len(), |item| item.start);
     let own_line = |comment: &&Comment| is_own_line(source, comment.start);
@@ -137,11 +137,11 @@ impl<'a> Outline<'a> {
                 children: Vec::new(),
                 above: Vec::new(),
                 gap: gap_before(source, start),
-                beside: None,
+                trailing: None,
                 below: Vec::new(),
                 parent,
                 start,
-                // No comment is ever inside an entry in brackets that have ended.
+                // An entry of a closed flow collection cannot contain a later comment.
                 column: if around.is_some() { usize::MAX } else { source.indent(start) },
                 brackets: around,
             });
@@ -150,25 +150,26 @@ impl<'a> Outline<'a> {
         }
     }
 
-    /// Takes the comments that stay at the top of the file; from the returned place on, comments belong to entries.
+    /// Extracts the header comments. Returns the offset from which comments belong to entries.
     fn take_header(&mut self, source: &Source, leading: &[&Comment], first: usize) -> usize {
         let follows = |at: usize| leading.get(at).map_or(first, |comment| comment.start);
-        let mut kept = (1..=leading.len()).rev().find(|at| gap_before(source, follows(*at))).unwrap_or(0);
-        if kept == 0
+        let mut header_len =
+            (1..=leading.len()).rev().find(|at| gap_before(source, follows(*at))).unwrap_or(0);
+        if header_len == 0
             && leading.first().is_some_and(|comment| comment.text.starts_with("# yaml-language-server"))
         {
-            kept = 1;
+            header_len = 1;
         }
         let line =
             |comment: &&Comment| Line { gap: gap_before(source, comment.start), text: comment.text.clone() };
-        self.header = leading[..kept].iter().map(line).collect();
-        self.header_gap = kept > 0 && gap_before(source, follows(kept));
-        if kept == 0 { 0 } else { leading[kept - 1].start + 1 }
+        self.header = leading[..header_len].iter().map(line).collect();
+        self.header_gap = header_len > 0 && gap_before(source, follows(header_len));
+        if header_len == 0 { 0 } else { leading[header_len - 1].start + 1 }
     }
 
     fn attach(&mut self, source: &Source, comment: &Comment) {
         let line = Line { gap: gap_before(source, comment.start), text: comment.text.clone() };
-        // Items are in the order of the text, so all that begin before the comment come first.
+        // Items are in source order, so those that start before the comment form a prefix.
         let next = self.items[1..].partition_point(|item| item.start < comment.start) + 1;
         if is_own_line(source, comment.start) {
             return self.attach_own_line(line, comment.start, source.indent(comment.start), next);
@@ -178,8 +179,8 @@ impl<'a> Outline<'a> {
             behind = self.items[behind].parent;
         }
         match &mut self.items[behind] {
-            item if behind == 0 || item.beside.is_some() => item.above.push(line),
-            item => item.beside = Some(line.text),
+            item if behind == 0 || item.trailing.is_some() => item.above.push(line),
+            item => item.trailing = Some(line.text),
         }
     }
 
@@ -215,10 +216,10 @@ impl<'a> Outline<'a> {
     }
 }
 
-/// Where an item of a list begins: at its dash, if it has one. There may be comments between the two.
+/// Returns the start of a list item: its dash, if it has one. Comments may separate the dash from the value.
 fn item_start(source: &Source, comments: &[Comment], item: &Node, flow: bool) -> usize {
     let start = match &item.kind {
-        // The parser places such a list at what follows its first dash.
+        // The parser starts a block list's span after its first dash.
         Kind::List(items, false) if !items.is_empty() => item_start(source, comments, &items[0], false),
         _ => item.span.start,
     };
@@ -228,13 +229,13 @@ fn item_start(source: &Source, comments: &[Comment], item: &Node, flow: bool) ->
     let before = source.text.get(..start).unwrap_or("");
     let mut before = without_comments(before, comments);
     if let Kind::Scalar(_, ScalarStyle::Literal | ScalarStyle::Folded) = item.kind {
-        // The parser places such a text at its first line, behind the `|` or `>` and a comment there.
+        // The parser starts a block scalar's span at its first line, after the `|` or `>` and any comment.
         before = without_comments(before.trim_end_matches(|c: char| !c.is_whitespace()), comments);
     }
     before.strip_suffix('-').map_or(start, str::len)
 }
 
-/// `text`, the beginning of a document, without the blanks and comments at its end.
+/// Strips trailing whitespace and comments from `text`, which is a prefix of the document.
 fn without_comments<'a>(text: &'a str, comments: &[Comment]) -> &'a str {
     let mut text = text.trim_end();
     loop {

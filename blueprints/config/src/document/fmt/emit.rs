@@ -1,8 +1,8 @@
-//! Writes a document anew from its outline.
+//! Writes a document from its outline.
 
 use std::fmt::Write as _;
 
-use castrum_model::diagnostic::is_unshowable;
+use castrum_model::diagnostic::is_unprintable;
 use serde_saphyr::granit_parser::ScalarStyle;
 
 use super::comments::{Item, Line, Outline};
@@ -11,10 +11,10 @@ use crate::document::source::{Source, Span};
 use crate::document::tree::{Kind, Node};
 use crate::document::types::Shape;
 
-/// How long a line with brackets may become before they are opened up.
+/// The line width beyond which a flow collection is expanded to block style.
 const WIDTH: usize = 100;
 
-/// The text of the document that `outline` was made of.
+/// Returns the formatted text of `outline`.
 pub(super) fn emit(source: &Source, outline: &Outline<'_>) -> String {
     let mut emitter = Emitter { source, outline, out: String::new() };
     for (at, line) in outline.header.iter().enumerate() {
@@ -23,11 +23,11 @@ pub(super) fn emit(source: &Source, outline: &Outline<'_>) -> String {
     if outline.header_gap {
         emitter.out.push('\n');
     }
-    let whole = &outline.items[0];
-    for line in &whole.above {
+    let root_item = &outline.items[0];
+    for line in &root_item.above {
         emitter.comment(line, 0, true);
     }
-    match &whole.node.kind {
+    match &root_item.node.kind {
         Kind::Map(entries, _) if !entries.is_empty() => {
             emitter.entries(0, Some(&Shape::Record(&BLUEPRINT)), 0, false);
         }
@@ -36,7 +36,7 @@ pub(super) fn emit(source: &Source, outline: &Outline<'_>) -> String {
             emitter.value(0, None, 0);
         }
     }
-    for line in &whole.below {
+    for line in &root_item.below {
         emitter.comment(line, 0, emitter.out.is_empty());
     }
     emitter.out
@@ -66,7 +66,7 @@ impl<'a> Emitter<'a> {
         self.out.push('\n');
     }
 
-    /// What stands above an entry; `first`: nothing precedes it in its map or list.
+    /// Writes the comments and the blank line above an entry. `first` marks the first entry of a map or list.
     fn above(&mut self, lines: &[&Line], gap: bool, indent: usize, first: bool) {
         for (at, line) in lines.iter().enumerate() {
             self.comment(line, indent, first && at == 0);
@@ -92,7 +92,7 @@ impl<'a> Emitter<'a> {
         }
     }
 
-    /// The entries of a map in the table's order; keys that it does not know stay behind those that it knows.
+    /// Returns the entries of a map in field table order, with unknown keys last.
     fn in_order(&self, parent: usize, shape: Option<&Shape>) -> Vec<usize> {
         let mut ids = self.item(parent).children.clone();
         if let Some(Shape::Record(record)) = shape {
@@ -110,7 +110,7 @@ impl<'a> Emitter<'a> {
             if !(inline && at == 0) {
                 let first = at == 0;
                 let hoisted = self.hoisted(id, shape, indent + 2);
-                let beside = self.hoisted_beside(id, indent + 2);
+                let beside = self.hoisted_trailing(id, indent + 2);
                 let lines: Vec<&Line> =
                     item.above.iter().chain(hoisted.iter().copied()).chain(&beside).collect();
                 self.above(&lines, item.gap, indent, first);
@@ -121,9 +121,10 @@ impl<'a> Emitter<'a> {
         }
     }
 
-    /// Comments above the first entry inside an item: behind the dash there is no room for them.
+    /// Returns the comments above a list item's first nested entry. They move above the dash, which shares
+    /// that entry's line.
     fn hoisted(&self, id: usize, shape: Option<&Shape>, column: usize) -> Vec<&'a Line> {
-        if !self.opens(id, column) {
+        if !self.uses_block_style(id, column) {
             return Vec::new();
         }
         let first = match self.item(id).node.kind {
@@ -136,27 +137,27 @@ impl<'a> Emitter<'a> {
         self.item(first).above.iter().chain(inner).collect()
     }
 
-    /// The comment behind the dash of an item that goes on with a map or list.
-    fn hoisted_beside(&self, id: usize, column: usize) -> Vec<Line> {
-        if !self.opens(id, column) {
+    /// Returns the comments after the dash of an item whose value is a block map or list.
+    fn hoisted_trailing(&self, id: usize, column: usize) -> Vec<Line> {
+        if !self.uses_block_style(id, column) {
             return Vec::new();
         }
         let item = self.item(id);
-        let own = item.beside.iter().map(|text| Line { gap: false, text: text.clone() });
+        let own = item.trailing.iter().map(|text| Line { gap: false, text: text.clone() });
         let inner = match (&item.node.kind, item.children.first()) {
-            (Kind::List(..), Some(first)) => self.hoisted_beside(*first, column + 2),
+            (Kind::List(..), Some(first)) => self.hoisted_trailing(*first, column + 2),
             _ => Vec::new(),
         };
         own.chain(inner).collect()
     }
 
-    /// The value of an entry whose key or dash has been written, and what follows it, up to the end of its last line.
+    /// Writes an entry's value and its comments. The key or dash must already be written.
     fn value(&mut self, id: usize, shape: Option<&Shape>, indent: usize) {
         let item = self.item(id);
         let mut below = indent + 2;
         let column = self.out.len() - self.out.rfind('\n').map_or(0, |at| at + 1);
-        if self.opens(id, column + 1) {
-            self.open(id, shape, indent);
+        if self.uses_block_style(id, column + 1) {
+            self.write_block(id, shape, indent);
         } else {
             let text = match &item.node.kind {
                 Kind::Scalar(text, style) => self.scalar(item, text, *style, indent),
@@ -168,7 +169,7 @@ impl<'a> Emitter<'a> {
                 self.out.push_str(if self.out.is_empty() || self.out.ends_with('\n') { "" } else { " " });
                 self.out.push_str(head);
             }
-            self.beside(item);
+            self.trailing_comment(item);
             if let Some(body) = body {
                 self.out.push_str(body);
                 self.out.push('\n');
@@ -182,8 +183,8 @@ impl<'a> Emitter<'a> {
         }
     }
 
-    fn beside(&mut self, item: &Item<'_>) {
-        if let Some(comment) = &item.beside {
+    fn trailing_comment(&mut self, item: &Item<'_>) {
+        if let Some(comment) = &item.trailing {
             self.out.push_str("  ");
             self.out.push_str(comment);
         }
@@ -191,13 +192,13 @@ impl<'a> Emitter<'a> {
     }
 
     /// Writes a list or map over several lines.
-    fn open(&mut self, id: usize, shape: Option<&Shape>, indent: usize) {
+    fn write_block(&mut self, id: usize, shape: Option<&Shape>, indent: usize) {
         let item = self.item(id);
         let in_item = item.key.is_none();
         if in_item {
             self.out.push(' ');
         } else {
-            self.beside(item);
+            self.trailing_comment(item);
         }
         match (&item.node.kind, shape) {
             (Kind::List(..), Some(Shape::List(inner))) => self.list(id, Some(inner), indent + 2, in_item),
@@ -206,8 +207,8 @@ impl<'a> Emitter<'a> {
         }
     }
 
-    /// Whether a list or map goes over several lines; `column`: where it would begin.
-    fn opens(&self, id: usize, column: usize) -> bool {
+    /// Whether a list or map that starts at `column` is written in block style.
+    fn uses_block_style(&self, id: usize, column: usize) -> bool {
         let node = self.item(id).node;
         match &node.kind {
             Kind::List(items, _) if items.is_empty() => false,
@@ -222,11 +223,11 @@ impl<'a> Emitter<'a> {
 
     fn has_comments_inside(&self, id: usize) -> bool {
         let item = self.item(id);
-        let noted = |id: &usize| {
+        let has_comments = |id: &usize| {
             let child = self.item(*id);
-            !child.above.is_empty() || child.beside.is_some() || self.has_comments_inside(*id)
+            !child.above.is_empty() || child.trailing.is_some() || self.has_comments_inside(*id)
         };
-        !item.below.is_empty() || item.children.iter().any(noted)
+        !item.below.is_empty() || item.children.iter().any(has_comments)
     }
 
     /// A value on one line, in brackets if it is a list or map.
@@ -249,7 +250,7 @@ impl<'a> Emitter<'a> {
                 format!("{{ {} }}", entries.join(", "))
             }
             Kind::Scalar(text, style) => self.one_line(item.node, text, *style),
-            Kind::Refused => String::new(),
+            Kind::Rejected => String::new(),
         }
     }
 
@@ -274,7 +275,7 @@ impl<'a> Emitter<'a> {
         self.one_line(item.node, text, style)
     }
 
-    /// A scalar as it was written, if that is one line; quoted otherwise.
+    /// Returns a single-line scalar as written, and any other scalar quoted.
     fn one_line(&self, node: &Node, text: &str, style: ScalarStyle) -> String {
         let written = self.source.slice(node.span);
         let in_place = !matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
@@ -295,10 +296,10 @@ fn inner_shape(shape: Option<&Shape>, key: &str) -> Option<&'static Shape> {
     }
 }
 
-/// A text of several lines as a literal block; `None` if its blanks would not survive.
+/// Formats multi-line text as a literal block. Returns `None` if that would not preserve its whitespace.
 fn block_scalar(text: &str, indent: usize) -> Option<String> {
     let body = text.strip_suffix('\n').unwrap_or(text);
-    let safe = |c: char| c == '\n' || c == '\t' || !is_unshowable(c);
+    let safe = |c: char| c == '\n' || c == '\t' || !is_unprintable(c);
     if body.is_empty() || body.ends_with('\n') || !body.chars().all(safe) {
         return None;
     }
@@ -328,7 +329,7 @@ fn quoted(text: &str) -> String {
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
             '\t' => out.push_str("\\t"),
-            c if is_unshowable(c) => {
+            c if is_unprintable(c) => {
                 let _ = write!(out, "\\u{:04x}", u32::from(c));
             }
             c => out.push(c),

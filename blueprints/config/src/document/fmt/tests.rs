@@ -1,4 +1,4 @@
-//! Formatting changes the layout and nothing else: meaning and comments stay.
+//! Tests that formatting changes only the layout and preserves data and comments.
 
 use proptest::prelude::*;
 
@@ -79,14 +79,14 @@ fn an_untidy_blueprint_becomes_tidy_and_keeps_its_comments() {
 }
 
 #[test]
-fn what_means_nothing_is_not_formatted() {
+fn invalid_yaml_is_not_formatted() {
     for text in ["", "a: [", "a: *b\n", "a: 1\na: 2\n", "a: 1\n---\nb: 2\n", "a: \u{0}\n"] {
         assert!(format(&read("test.yaml", text.as_bytes())).is_err(), "{text:?}");
     }
 }
 
 #[test]
-fn a_comment_behind_a_dash_moves_above_it() {
+fn comment_after_a_dash_moves_above_the_item() {
     let text = "a:\n- |\n  x\n- # one\n  - |  # two\n    y\n-   # three\n  b: c\n";
     let tidy = "a:\n  - |\n    x\n  # one\n  - - |  # two\n      y\n  # three\n  - b: c\n";
     assert_eq!(formatted(text), tidy);
@@ -94,11 +94,11 @@ fn a_comment_behind_a_dash_moves_above_it() {
 }
 
 #[test]
-fn lines_may_end_as_on_any_system() {
+fn crlf_line_endings_are_accepted() {
     assert_eq!(formatted("name: a # b\r\n# c\r\napiVersion: x\r\n"), "# c\napiVersion: x\nname: a  # b\n");
 }
 
-/// YAML of all kinds of layout, with comments and blank lines anywhere.
+/// Generates YAML in many layouts, with comments and blank lines anywhere.
 fn layouts() -> impl Strategy<Value = String> {
     let comment = || prop_oneof![4 => Just(String::new()), 1 => "  # [a-z]{1,4}"];
     let scalar = || {
@@ -122,7 +122,7 @@ fn layouts() -> impl Strategy<Value = String> {
             }),
         ]
     });
-    // A block is made as lines without their indentation.
+    // A block is generated as unindented lines.
     let leaf = (flow, comment()).prop_map(|(value, comment)| vec![format!(" {value}{comment}")]);
     let text = ("[a-z ]{0,8}", "[a-z#]{1,8}")
         .prop_map(|(one, two)| vec![" |".to_owned(), format!("  x{one}"), String::new(), format!("  {two}")]);
@@ -164,7 +164,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 600, ..ProptestConfig::default() })]
 
     #[test]
-    fn formatting_keeps_the_meaning_and_has_an_end(text in layouts()) {
+    fn formatting_preserves_data_and_is_idempotent(text in layouts()) {
         let document = read("test.yaml", text.as_bytes());
         prop_assume!(document.is_yaml() && document.data().is_some());
         match format(&document) {

@@ -10,53 +10,55 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, GroupName, NodeName, Role, Timestamp};
-use castrum_model::planted;
 use castrum_model::status::Phase;
 
-use super::{Around, Refusal, Turns};
+use super::{Schedule, ScheduleContext, ScheduleHold};
 use crate::cluster::nodes::{
-    AgentChange, Prospect, Standing, all_healthy, how, is_giving_or_changing, is_healthy, is_well,
+    AgentChange, NodeState, NodeUpdate, all_healthy, describe_health, is_healthy, is_ready, is_updating,
 };
 use crate::plan::{NodeList, WaitReason};
-use crate::rollout::replacement::Replaced;
-use crate::safety::disruption::least_of_group;
-use failures::Failure;
+use crate::rollout::replacement::Replacements;
+use crate::safety::disruption::min_serving_in_group;
+use failures::UpdateFailure;
 
-/// Decides about all agents, once it is known which masters are `refused`.
-pub(super) fn turns<'a>(around: &Around<'a>, mut refused: BTreeMap<&'a NodeName, Refusal>) -> Turns<'a> {
-    let mut agents = Agents::of(around, &refused);
-    let recalls = agents.recall(&mut refused);
-    // Who is well comes first: only then does a canary that fails say something of the change.
-    let due = around.prospects(|role| role != Role::Master).filter(|(_, prospect)| prospect.is_due());
+/// Schedules all agents, given the masters that must wait in `refused`.
+pub(super) fn schedule<'a>(
+    context: &ScheduleContext<'a>,
+    mut refused: BTreeMap<&'a NodeName, ScheduleHold>,
+) -> Schedule<'a> {
+    let mut agents = AgentScheduler::for_updates(context, &refused);
+    let batch_rollbacks = agents.schedule_rollbacks(&mut refused);
+    // Healthy nodes go first, so that a failing canary points to the change and not to the node.
+    let due = context.updates(|role| role != Role::Master).filter(|(_, update)| update.is_due());
     let mut due: Vec<_> = due.collect();
     due.sort_by_key(|(node, _)| (!agents.serving.contains(*node), *node));
-    for (node, prospect) in &due {
-        match agents.admit(node, prospect) {
+    for (node, update) in &due {
+        match agents.check_update(node, update) {
             Ok(()) => agents.begin(node),
             Err(refusal) => drop(refused.insert(node, *refusal)),
         }
     }
-    due.retain(|(node, prospect)| !refused.contains_key(node) && !prospect.differing.is_empty());
-    Turns { batch: agents.batch(&due), refused, recalls }
+    due.retain(|(node, update)| !refused.contains_key(node) && !update.differing.is_empty());
+    Schedule { batch: agents.batch(&due), refused, batch_rollbacks }
 }
 
-/// Decides about those whose machine is to be replaced: as about those that are changed, but that they are away until the
-/// next machine is well.
-pub(super) fn refuse_replaced<'a>(
-    around: &Around<'a>,
-    replaced: &Replaced<'a>,
-) -> BTreeMap<&'a NodeName, Refusal> {
-    let mut agents = Agents::beside(around, replaced);
-    let masters = masters_awaited(around, replaced);
+/// Schedules agent replacements like updates, except that a node counts as unavailable until its new machine
+/// is healthy.
+pub(super) fn schedule_replacements<'a>(
+    context: &ScheduleContext<'a>,
+    replaced: &Replacements<'a>,
+) -> BTreeMap<&'a NodeName, ScheduleHold> {
+    let mut agents = AgentScheduler::for_replacements(context, replaced);
+    let masters = wait_for_masters(context, replaced);
     let mut refused = BTreeMap::new();
-    let agent = |node: &&&NodeName| around.desired.nodes[**node].role != Role::Master;
+    let agent = |node: &&&NodeName| context.desired.nodes[**node].role != Role::Master;
     let due = replaced.due.iter().filter(agent).filter(|node| !replaced.begun.contains(*node));
     let mut due: Vec<&NodeName> = due.copied().collect();
     due.sort_by_key(|node| (!agents.serving.contains(node), *node));
     for node in due {
         let admitted = match &masters {
             Some(refusal) => Err(refusal.clone()),
-            None => agents.admit_to_leave(node),
+            None => agents.check_disruption(node),
         };
         match admitted {
             Ok(()) => agents.begin(node),
@@ -66,386 +68,450 @@ pub(super) fn refuse_replaced<'a>(
     refused
 }
 
-/// Masters that are replaced first, or not well.
-fn masters_awaited(around: &Around<'_>, replaced: &Replaced<'_>) -> Option<Box<Refusal>> {
-    let masters = around.nodes(|role| role == Role::Master);
+/// The wait for masters that are unhealthy or must be replaced first, if any.
+fn wait_for_masters(context: &ScheduleContext<'_>, replaced: &Replacements<'_>) -> Option<Box<ScheduleHold>> {
+    let masters = context.nodes(|role| role == Role::Master);
     let awaited =
-        masters.filter(|(name, s)| replaced.due.contains(name) || !(s.set_aside || is_whole(around, s)));
+        masters.filter(|(name, s)| replaced.due.contains(name) || !(s.failed || is_fully_ready(context, s)));
     let awaited: Vec<&NodeName> = awaited.map(|(name, _)| name).collect();
-    let hope = around.any_hope(awaited.iter().copied());
-    (!awaited.is_empty())
-        .then(|| Refusal::new(WaitReason::HealthyMasters { nodes: NodeList::of(awaited) }, hope))
+    let can_progress = context.any_can_progress(awaited.iter().copied());
+    (!awaited.is_empty()).then(|| {
+        ScheduleHold::new(WaitReason::HealthyMasters { nodes: NodeList::new(awaited) }, can_progress)
+    })
 }
 
-/// How far a group is with a change.
+/// How far a change has been validated in a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Proof<'a> {
-    /// Nobody has it.
+enum CanaryState<'a> {
+    /// No node has the change yet.
     Untried,
-    /// This one has it, and has not been well with it for long enough; when it will have been, if it is well.
-    Tried(&'a NodeName, Option<Timestamp>),
-    /// Somebody has been well with it for long enough.
-    Proven,
+    /// This node has the change and is still baking. If it is healthy, the timestamp is the end of its bake
+    /// time.
+    Baking(&'a NodeName, Option<Timestamp>),
+    /// A node has stayed healthy with the change for the bake time.
+    Passed,
 }
 
-/// A group, or the part of it that is in one zone.
-type Part<'a> = (&'a GroupName, Option<&'a str>);
+/// A whole group, or its nodes in one zone.
+type CapacityScope<'a> = (&'a GroupName, Option<&'a str>);
 
-/// How many there are of a part, how many of them serve, and who is being changed, or is to become well, and may do so in this run.
+/// The node counts of a group or zone: all nodes, the serving ones, and the unavailable ones that can return
+/// in this run.
 #[derive(Debug, Default)]
-struct Few<'a> {
+struct Capacity<'a> {
     all: usize,
     serving: usize,
-    awaited: BTreeSet<&'a NodeName>,
+    returning: BTreeSet<&'a NodeName>,
 }
 
-struct Agents<'n, 'a> {
-    around: &'n Around<'a>,
-    /// Those that are being changed or are not well; who is set aside holds up no other.
+struct AgentScheduler<'n, 'a> {
+    context: &'n ScheduleContext<'a>,
+    /// The nodes that are updating or unhealthy. Failed nodes are excluded, so that they do not block others.
     busy: BTreeSet<&'a NodeName>,
-    /// Those of them that were given their change before, and may become well with it in this run.
+    /// The busy nodes that already have their change and can still become healthy in this run.
     trying: BTreeSet<&'a NodeName>,
-    /// Those that are away for what they are given, and are to come back.
-    taken: BTreeSet<&'a NodeName>,
-    failures: Vec<Failure<'a>>,
-    proofs: BTreeMap<(Role, &'a GroupName), Proof<'a>>,
-    /// Those that serve.
+    /// The nodes that this rollout has taken out of service and that should return.
+    taken_down: BTreeSet<&'a NodeName>,
+    failures: Vec<UpdateFailure<'a>>,
+    canary_states: BTreeMap<(Role, &'a GroupName), CanaryState<'a>>,
+    /// The nodes that are serving.
     serving: BTreeSet<&'a NodeName>,
-    parts: BTreeMap<Part<'a>, Few<'a>>,
-    /// Masters that do not run yet what they shall, and whether that may still come in this run.
-    masters: Vec<(&'a NodeName, &'a Prospect<'a>, bool)>,
-    /// How many public agents are to serve at the least.
-    least: usize,
+    parts: BTreeMap<CapacityScope<'a>, Capacity<'a>>,
+    /// The masters that are not up to date, each with whether it can be updated in this run.
+    masters: Vec<(&'a NodeName, &'a NodeUpdate<'a>, bool)>,
+    /// The minimum number of public agents that must keep serving.
+    min_public: usize,
 }
 
-impl<'n, 'a> Agents<'n, 'a> {
-    fn of(around: &'n Around<'a>, refused: &BTreeMap<&'a NodeName, Refusal>) -> Self {
-        let all = || around.nodes(|role| role != Role::Master);
-        let busy = all().filter(|(_, s)| s.heard.is_some() && !s.set_aside && !is_well(around.desired, s));
-        let mut proofs = BTreeMap::new();
-        for (name, standing) in all() {
-            let proof =
-                proofs.entry((standing.node.next_role, &standing.node.group)).or_insert(Proof::Untried);
-            *proof = more(*proof, proof_of(around, name));
+impl<'n, 'a> AgentScheduler<'n, 'a> {
+    fn for_updates(context: &'n ScheduleContext<'a>, refused: &BTreeMap<&'a NodeName, ScheduleHold>) -> Self {
+        let all = || context.nodes(|role| role != Role::Master);
+        let busy = all().filter(|(_, s)| s.heartbeat.is_some() && !s.failed && !is_ready(context.desired, s));
+        let mut canary_states = BTreeMap::new();
+        for (name, node_state) in all() {
+            let canary_state = canary_states
+                .entry((node_state.node.next_role, &node_state.node.group))
+                .or_insert(CanaryState::Untried);
+            *canary_state = furthest(*canary_state, canary_state_of(context, name));
         }
-        let comes =
-            |node: &NodeName| refused.get(node).map_or_else(|| !around.hope.is_stuck(node), |r| r.hope);
-        let behind =
-            around.prospects(|role| role == Role::Master).filter(|(_, prospect)| prospect.is_behind());
-        let masters = behind.map(|(node, prospect)| (node, prospect, comes(node))).collect();
+        let can_update = |node: &NodeName| {
+            refused.get(node).map_or_else(|| !context.progress.is_stuck(node), |r| r.can_progress)
+        };
+        let behind = context.updates(|role| role == Role::Master).filter(|(_, update)| update.is_behind());
+        let masters = behind.map(|(node, update)| (node, update, can_update(node))).collect();
         let (busy, serving): (BTreeSet<_>, _) = (
             busy.map(|(name, _)| name).collect(),
-            all().filter(|(name, s)| serves(around, name, s) && !opens(around, name)),
+            all().filter(|(name, s)| serves(context, name, s) && !is_starting_components(context, name)),
         );
         let serving = serving.map(|(name, _)| name).collect();
-        let trying = busy.iter().copied().filter(|name| is_trying(around, name)).collect();
-        let (parts, least) = (BTreeMap::new(), least_public(around));
-        let taken = busy.iter().copied().filter(|name| is_taken(around, name)).collect();
-        let failures = failures::all(around);
-        let mut agents =
-            Self { around, busy, trying, taken, failures, proofs, serving, parts, masters, least };
-        agents.survey();
+        let trying = busy.iter().copied().filter(|name| is_trying(context, name)).collect();
+        let (parts, min_public) = (BTreeMap::new(), min_public_agents(context));
+        let taken_down = busy.iter().copied().filter(|name| is_taken_down(context, name)).collect();
+        let failures = failures::all(context);
+        let mut agents = Self {
+            context,
+            busy,
+            trying,
+            taken_down,
+            failures,
+            canary_states,
+            serving,
+            parts,
+            masters,
+            min_public,
+        };
+        agents.count_capacity();
         agents
     }
 
-    /// How it is for those that are replaced: whoever is not there, or is on the way out, is away as well. One that is set aside
-    /// holds up others if its machine is newer than theirs: theirs would be like it.
-    fn beside(around: &'n Around<'a>, replaced: &Replaced<'a>) -> Self {
-        let all = || around.nodes(|role| role != Role::Master);
-        let is_there =
-            |(name, s): &(&NodeName, &Standing<'_>)| serves(around, name, s) && is_whole(around, s);
-        let holds_up = |(name, s): &(&NodeName, &Standing<'_>)| {
-            !is_there(&(name, s)) && (!s.set_aside || replaced.newer.contains(name))
+    /// The scheduler for replacements. Nodes that are missing or being decommissioned count as unavailable. A
+    /// failed node blocks the others if its machine is newer than theirs, because their new machines would
+    /// fail too.
+    fn for_replacements(context: &'n ScheduleContext<'a>, replaced: &Replacements<'a>) -> Self {
+        let all = || context.nodes(|role| role != Role::Master);
+        let is_available =
+            |(name, s): &(&NodeName, &NodeState<'_>)| serves(context, name, s) && is_fully_ready(context, s);
+        let blocks_others = |(name, s): &(&NodeName, &NodeState<'_>)| {
+            !is_available(&(name, s)) && (!s.failed || replaced.newer.contains(name))
         };
-        let serving = all().filter(is_there).map(|(name, _)| name).collect();
-        let busy: BTreeSet<_> = all().filter(holds_up).map(|(name, _)| name).collect();
-        let mut proofs = BTreeMap::new();
-        for (name, standing) in all() {
-            let proof =
-                proofs.entry((standing.node.next_role, &standing.node.group)).or_insert(Proof::Untried);
-            *proof = more(*proof, proof_of_machine(around, name, replaced));
+        let serving = all().filter(is_available).map(|(name, _)| name).collect();
+        let busy: BTreeSet<_> = all().filter(blocks_others).map(|(name, _)| name).collect();
+        let mut canary_states = BTreeMap::new();
+        for (name, node_state) in all() {
+            let canary_state = canary_states
+                .entry((node_state.node.next_role, &node_state.node.group))
+                .or_insert(CanaryState::Untried);
+            *canary_state = furthest(*canary_state, replacement_canary_state(context, name, replaced));
         }
         let (parts, masters, trying, failures) = (BTreeMap::new(), Vec::new(), BTreeSet::new(), Vec::new());
-        // The next machine of one that is gone is awaited as well.
-        let comes = busy.iter().filter(|name| replaced.newer.contains(*name) && !around.hope.is_stuck(name));
-        let (least, taken) = (least_public(around), replaced.begun.iter().chain(comes).copied().collect());
-        let mut agents =
-            Self { around, busy, trying, taken, failures, proofs, serving, parts, masters, least };
-        agents.survey();
+        // Also wait for the new machine of a node that was already deleted.
+        let returning =
+            busy.iter().filter(|name| replaced.newer.contains(*name) && !context.progress.is_stuck(name));
+        let (min_public, taken_down) =
+            (min_public_agents(context), replaced.begun.iter().chain(returning).copied().collect());
+        let mut agents = Self {
+            context,
+            busy,
+            trying,
+            taken_down,
+            failures,
+            canary_states,
+            serving,
+            parts,
+            masters,
+            min_public,
+        };
+        agents.count_capacity();
         agents
     }
 
-    fn survey(&mut self) {
-        for (name, _) in self.around.nodes(|role| role != Role::Master) {
+    fn count_capacity(&mut self) {
+        for (name, _) in self.context.nodes(|role| role != Role::Master) {
             let serves = self.serving.contains(name);
-            let awaited = !serves && self.around.comes_back(name);
-            for part in self.parts_of(name) {
-                let few = self.parts.entry(part).or_default();
-                few.all += 1;
-                few.serving += usize::from(serves);
-                few.awaited.extend(awaited.then_some(name));
+            let awaited = !serves && self.context.can_return(name);
+            for part in self.scopes_of(name) {
+                let capacity = self.parts.entry(part).or_default();
+                capacity.all += 1;
+                capacity.serving += usize::from(serves);
+                capacity.returning.extend(awaited.then_some(name));
             }
         }
     }
 
-    /// Its group, and the part of that which is in its zone.
-    fn parts_of(&self, node: &NodeName) -> [Part<'a>; 2] {
-        let node = self.around.standings[node].node;
-        [(&node.group, None), (&node.group, Some(self.around.desired.zone_of(node).unwrap_or_default()))]
+    /// The node's two capacity scopes: its group, and its zone within the group.
+    fn scopes_of(&self, node: &NodeName) -> [CapacityScope<'a>; 2] {
+        let node = self.context.node_states[node].node;
+        [(&node.group, None), (&node.group, Some(self.context.desired.zone_of(node).unwrap_or_default()))]
     }
 
     fn begin(&mut self, node: &'a NodeName) {
         let served = usize::from(self.serving.remove(node));
-        self.taken.extend((served > 0).then_some(node));
-        for part in self.parts_of(node) {
-            let few = self.parts.entry(part).or_default();
-            few.serving -= served;
-            few.awaited.insert(node);
+        self.taken_down.extend((served > 0).then_some(node));
+        for part in self.scopes_of(node) {
+            let capacity = self.parts.entry(part).or_default();
+            capacity.serving -= served;
+            capacity.returning.insert(node);
         }
         self.busy.insert(node);
-        let proof = self.proofs.entry(self.key(node)).or_insert(Proof::Untried);
-        *proof = more(*proof, Proof::Tried(node, None));
+        let canary_state = self.canary_states.entry(self.key(node)).or_insert(CanaryState::Untried);
+        *canary_state = furthest(*canary_state, CanaryState::Baking(node, None));
     }
 
     fn key(&self, node: &NodeName) -> (Role, &'a GroupName) {
-        let node = self.around.standings[node].node;
+        let node = self.context.node_states[node].node;
         (node.next_role, &node.group)
     }
 
-    fn admit(&self, node: &NodeName, prospect: &Prospect<'_>) -> Result<(), Box<Refusal>> {
-        self.after_masters(prospect)?;
-        let failed = |failure: &&Failure<'_>| failure.stops(self.around, node, prospect);
+    fn check_update(&self, node: &NodeName, update: &NodeUpdate<'_>) -> Result<(), Box<ScheduleHold>> {
+        self.check_masters_first(update)?;
+        let failed = |failure: &&UpdateFailure<'_>| failure.blocks(self.context, node, update);
         if let Some(failure) = self.failures.iter().find(failed) {
-            return Err(failure.refusal(self.around));
+            return Err(failure.refusal(self.context));
         }
-        // How the last batch fares is known before the next begins: whoever fails may take its time.
-        let trying = self.trying.iter().any(|other| has_got_some(self.around, other, prospect));
+        // Wait for the result of the previous batch before starting the next, because a failure can take time
+        // to show.
+        let trying = self.trying.iter().any(|other| shares_change(self.context, other, update));
         if trying && !self.busy.contains(node) {
-            return Err(self.after_others());
+            return Err(self.wait_for_others());
         }
-        self.admit_to_leave(node)
+        self.check_disruption(node)
     }
 
-    fn admit_to_leave(&self, node: &NodeName) -> Result<(), Box<Refusal>> {
-        self.after_canary(node)?;
-        let room = self.around.desired.limits.agents_at_once as usize + usize::from(planted!(BatchOneMore));
+    fn check_disruption(&self, node: &NodeName) -> Result<(), Box<ScheduleHold>> {
+        self.check_canary(node)?;
+        let room = self.context.desired.limits.max_unavailable as usize;
         if !self.busy.contains(node) && self.busy.len() >= room {
-            return Err(self.after_others());
+            return Err(self.wait_for_others());
         }
-        self.leaves_others(node)?;
-        self.leaves_enough(node)
+        self.check_group_capacity(node)?;
+        self.check_public_capacity(node)
     }
 
-    fn after_others(&self) -> Box<Refusal> {
-        Refusal::new(WaitReason::OtherNodes, self.around.any_hope(self.busy.iter().copied()))
+    fn wait_for_others(&self) -> Box<ScheduleHold> {
+        ScheduleHold::new(WaitReason::OtherNodes, self.context.any_can_progress(self.busy.iter().copied()))
     }
 
-    /// What masters have of the change, or of what it stands on, they have first.
-    fn after_masters(&self, prospect: &Prospect<'_>) -> Result<(), Box<Refusal>> {
-        let differing = &prospect.differing;
+    /// Masters must have the change, and any change of its dependencies, before agents get it.
+    fn check_masters_first(&self, update: &NodeUpdate<'_>) -> Result<(), Box<ScheduleHold>> {
+        let differing = &update.differing;
         let below =
-            |name: &&ComponentName| differing.iter().any(|changed| self.around.stands_on(changed, name));
+            |name: &&ComponentName| differing.iter().any(|changed| self.context.depends_on(changed, name));
         let agents =
-            |master: &Prospect<'_>| prospect.agent != AgentChange::None && master.agent != AgentChange::None;
+            |master: &NodeUpdate<'_>| update.agent != AgentChange::None && master.agent != AgentChange::None;
         let behind =
             self.masters.iter().filter(|(_, master, _)| master.differing.iter().any(below) || agents(master));
         let behind: Vec<_> = behind.collect();
         if !behind.is_empty() {
             let waits_for =
-                WaitReason::MasterRollout { nodes: NodeList::of(behind.iter().map(|(node, ..)| *node)) };
-            return Err(Refusal::new(waits_for, behind.iter().any(|(.., comes)| *comes)));
+                WaitReason::MasterRollout { nodes: NodeList::new(behind.iter().map(|(node, ..)| *node)) };
+            return Err(ScheduleHold::new(waits_for, behind.iter().any(|(.., can_update)| *can_update)));
         }
-        let carries = |name: &ComponentName| self.around.desired.carried[&Role::Master].contains(name);
-        let heard = self.around.nodes(|role| role == Role::Master).filter(|(_, s)| s.heard.is_some());
-        let ill = heard.filter(|(_, s)| differing.iter().any(|name| carries(name) && !is_healthy(s, name)));
-        let ill: Vec<&NodeName> = ill.map(|(node, _)| node).collect();
-        if ill.is_empty() {
+        let runs_on_masters =
+            |name: &ComponentName| self.context.desired.role_components[&Role::Master].contains(name);
+        let reachable =
+            self.context.nodes(|role| role == Role::Master).filter(|(_, s)| s.heartbeat.is_some());
+        let unhealthy = reachable
+            .filter(|(_, s)| differing.iter().any(|name| runs_on_masters(name) && !is_healthy(s, name)));
+        let unhealthy: Vec<&NodeName> = unhealthy.map(|(node, _)| node).collect();
+        if unhealthy.is_empty() {
             return Ok(());
         }
-        let hope = self.around.any_hope(ill.iter().copied());
-        Err(Refusal::new(WaitReason::MasterRolloutHealth { nodes: NodeList::of(ill) }, hope))
+        let can_progress = self.context.any_can_progress(unhealthy.iter().copied());
+        Err(ScheduleHold::new(
+            WaitReason::MasterRolloutHealth { nodes: NodeList::new(unhealthy) },
+            can_progress,
+        ))
     }
 
-    fn after_canary(&self, node: &NodeName) -> Result<(), Box<Refusal>> {
+    fn check_canary(&self, node: &NodeName) -> Result<(), Box<ScheduleHold>> {
         let (role, group) = self.key(node);
-        let own = self.proofs.get(&(role, group)).copied().unwrap_or(Proof::Untried);
-        let tried = |proof: &Proof<'a>| match proof {
-            Proof::Tried(node, at) => Some((*node, *at)),
-            Proof::Untried | Proof::Proven => None,
+        let own = self.canary_states.get(&(role, group)).copied().unwrap_or(CanaryState::Untried);
+        let tried = |canary_state: &CanaryState<'a>| match canary_state {
+            CanaryState::Baking(node, at) => Some((*node, *at)),
+            CanaryState::Untried | CanaryState::Passed => None,
         };
-        let others = || self.proofs.iter().filter(|((of, _), _)| *of == role);
+        let others = || self.canary_states.iter().filter(|((other_role, _), _)| *other_role == role);
         let awaited = match own {
-            Proof::Proven => None,
-            Proof::Tried(..) => tried(&own),
-            // One canary of a role at a time.
-            Proof::Untried => others().find_map(|(_, proof)| tried(proof)),
+            CanaryState::Passed => None,
+            CanaryState::Baking(..) => tried(&own),
+            // Only one canary per role runs at a time.
+            CanaryState::Untried => others().find_map(|(_, canary_state)| tried(canary_state)),
         };
         let Some((canary, wake)) = awaited.filter(|(canary, _)| *canary != node) else { return Ok(()) };
-        let seconds = self.around.desired.limits.canary_seconds;
-        Err(Box::new(Refusal {
+        let seconds = self.context.desired.limits.min_ready_seconds;
+        Err(Box::new(ScheduleHold {
             wake,
-            last_seen: self.around.standings[canary]
-                .heard
-                .map(|heard| how(&self.around.desired.renderer, heard)),
-            ..*Refusal::new(
+            last_seen: self.context.node_states[canary]
+                .heartbeat
+                .map(|heartbeat| describe_health(&self.context.desired.renderer, heartbeat)),
+            ..*ScheduleHold::new(
                 WaitReason::Canary { node: canary.clone(), seconds },
-                !self.around.hope.is_stuck(canary),
+                !self.context.progress.is_stuck(canary),
             )
         }))
     }
 
-    /// How many more are to serve than at the least: one may fail while several are away.
+    /// The extra node that must stay in service while several nodes are down, to tolerate one more failure.
     fn margin(&self, node: &NodeName, counts: impl Fn(&NodeName) -> bool) -> usize {
-        usize::from(self.taken.iter().any(|other| *other != node && counts(other)))
+        usize::from(self.taken_down.iter().any(|other| *other != node && counts(other)))
     }
 
-    /// Whether another node of its group serves in its zone while this one does not, and of a group that nobody reaches from
-    /// outside half, if waiting can bring that about.
-    fn leaves_others(&self, node: &NodeName) -> Result<(), Box<Refusal>> {
-        let private = self.around.standings[node].node.role == Role::Agent;
-        for part in self.parts_of(node).into_iter().filter(|_| self.serving.contains(node)) {
-            let few = &self.parts[&part];
-            let least = match part.1 {
+    /// Checks that another node of the group keeps serving in the zone, and that half of a private group
+    /// does. Only waits if an unavailable node can still return.
+    fn check_group_capacity(&self, node: &NodeName) -> Result<(), Box<ScheduleHold>> {
+        let private = self.context.node_states[node].node.role == Role::Agent;
+        for part in self.scopes_of(node).into_iter().filter(|_| self.serving.contains(node)) {
+            let capacity = &self.parts[&part];
+            let minimum = match part.1 {
                 None if private => {
-                    least_of_group(few.all) + self.margin(node, |other| self.parts_of(other)[0] == part)
+                    min_serving_in_group(capacity.all)
+                        + self.margin(node, |other| self.scopes_of(other)[0] == part)
                 }
                 None | Some("") => continue,
                 Some(_) => 1,
             };
-            if few.serving > least || few.awaited.iter().all(|other| *other == node) {
+            if capacity.serving > minimum || capacity.returning.iter().all(|other| *other == node) {
                 continue;
             }
             let waits_for = match part {
                 (group, Some(zone)) => {
                     WaitReason::ZoneCapacity { group: group.clone(), zone: zone.to_owned() }
                 }
-                (group, None) => WaitReason::GroupCapacity { group: group.clone(), minimum: least },
+                (group, None) => WaitReason::GroupCapacity { group: group.clone(), minimum },
             };
-            return Err(Refusal::new(waits_for, true));
+            return Err(ScheduleHold::new(waits_for, true));
         }
         Ok(())
     }
 
-    /// Whether enough public agents serve while this one does not.
-    fn leaves_enough(&self, node: &NodeName) -> Result<(), Box<Refusal>> {
-        if self.around.standings[node].node.role != Role::PublicAgent || !self.serving.contains(node) {
+    /// Checks that enough public agents keep serving without this node.
+    fn check_public_capacity(&self, node: &NodeName) -> Result<(), Box<ScheduleHold>> {
+        if self.context.node_states[node].node.role != Role::PublicAgent || !self.serving.contains(node) {
             return Ok(());
         }
         let all: Vec<&NodeName> =
-            self.around.nodes(|role| role == Role::PublicAgent).map(|(name, _)| name).collect();
-        let least = self.least + self.margin(node, |other| all.contains(&other));
+            self.context.nodes(|role| role == Role::PublicAgent).map(|(name, _)| name).collect();
+        let minimum = self.min_public + self.margin(node, |other| all.contains(&other));
         let left = all.iter().filter(|name| self.serving.contains(*name)).count() - 1;
-        if left >= least || planted!(PublicIgnored) {
+        if left >= minimum {
             return Ok(());
         }
         let away = all.into_iter().filter(|name| !self.serving.contains(name));
-        let to_come = self.around.nodes(|role| role == Role::Agent);
-        let to_come = to_come.filter(|(_, s)| s.node.next_role == Role::PublicAgent).map(|(name, _)| name);
-        let waits_for = WaitReason::PublicCapacity { minimum: least, serving: left };
-        Err(Refusal::new(waits_for, self.around.any_hope(away.chain(to_come))))
+        let becoming_public = self.context.nodes(|role| role == Role::Agent);
+        let becoming_public =
+            becoming_public.filter(|(_, s)| s.node.next_role == Role::PublicAgent).map(|(name, _)| name);
+        let waits_for = WaitReason::PublicCapacity { minimum, serving: left };
+        Err(ScheduleHold::new(waits_for, self.context.any_can_progress(away.chain(becoming_public))))
     }
 }
 
-/// How many public agents are to serve while another one is away. Who will be none by then goes when others are.
-fn least_public(around: &Around<'_>) -> usize {
+/// The minimum number of public agents that must keep serving. A node that is leaving the role waits for its
+/// successors.
+fn min_public_agents(context: &ScheduleContext<'_>) -> usize {
     let is_public = |role: Role| role == Role::PublicAgent;
-    let nodes = || around.standings.values().map(|standing| standing.node);
+    let nodes = || context.node_states.values().map(|node_state| node_state.node);
     let declared = nodes().filter(|node| is_public(node.next_role)).count();
     let all = nodes().filter(|node| is_public(node.role) || is_public(node.next_role)).count();
     match declared {
         0 => 0,
-        _ => around.desired.limits.public_least(declared).max(usize::from(all > 1)),
+        _ => context.desired.limits.min_public_agents(declared).max(usize::from(all > 1)),
     }
 }
 
-/// Whether a node that was given all that it shall run got something with it that another one is still to be given.
-fn has_got_some(around: &Around<'_>, node: &NodeName, still: &Prospect<'_>) -> bool {
-    let carried = &around.desired.carried[&around.standings[node].node.role];
-    still.agent != AgentChange::None || still.differing.iter().any(|name| carried.contains(name))
+/// Whether the fully updated `node` received any part of the change that is still pending in `still`.
+fn shares_change(context: &ScheduleContext<'_>, node: &NodeName, still: &NodeUpdate<'_>) -> bool {
+    let components = &context.desired.role_components[&context.node_states[node].node.role];
+    still.agent != AgentChange::None || still.differing.iter().any(|name| components.contains(name))
 }
 
-/// Whether a node that is not well was given its change, and may become well with it in this run. While its workload goes
-/// elsewhere nothing was changed yet.
-fn is_trying(around: &Around<'_>, name: &NodeName) -> bool {
-    let status = around.standings[name].heard.map(|heard| &heard.status);
-    let said = status.and_then(|status| status.availability.as_ref());
-    // An engine that does not start cannot tell either that nothing is left on it.
+/// Whether an unhealthy node has its change and can still become healthy in this run. A node that is still
+/// draining has not changed anything yet.
+fn is_trying(context: &ScheduleContext<'_>, name: &NodeName) -> bool {
+    let status = context.node_states[name].heartbeat.map(|heartbeat| &heartbeat.status);
+    let availability = status.and_then(|status| status.availability.as_ref());
+    // A container engine that fails to start cannot report that the drain is complete either.
     let mut phases = status.into_iter().flat_map(|status| status.components.values()).map(|it| it.phase);
     let untouched = phases.all(|phase| phase <= Phase::Waiting || phase == Phase::Healthy);
-    let drains = untouched && said.is_some_and(|said| said.want == Availability::Drained && !said.reached);
-    let given = around.prospects.get(name).is_some_and(Prospect::has_all);
-    given && !drains && !around.hope.is_stuck(name)
+    let drains = untouched
+        && availability.is_some_and(|availability| {
+            availability.desired == Availability::Drained && !availability.reached
+        });
+    let published = context.updates.get(name).is_some_and(NodeUpdate::is_fully_published);
+    published && !drains && !context.progress.is_stuck(name)
 }
 
-/// Whether a node is away by our hand, and may come back in this run.
-fn is_taken(around: &Around<'_>, name: &NodeName) -> bool {
-    let given = around.prospects.get(name).is_some_and(Prospect::has_all);
-    (given || is_giving_or_changing(&around.standings[name])) && !around.hope.is_stuck(name)
+/// Whether this rollout took the node out of service, and it can return in this run.
+fn is_taken_down(context: &ScheduleContext<'_>, name: &NodeName) -> bool {
+    let published = context.updates.get(name).is_some_and(NodeUpdate::is_fully_published);
+    (published || is_updating(&context.node_states[name])) && !context.progress.is_stuck(name)
 }
 
-/// Whether a node is about to be given more beside what it runs, as one that boots is.
-fn opens(around: &Around<'_>, name: &NodeName) -> bool {
-    around.prospects.get(name).is_some_and(|prospect| !prospect.given && !prospect.is_behind())
+/// Whether the node is about to start more components, as a booting node is.
+fn is_starting_components(context: &ScheduleContext<'_>, name: &NodeName) -> bool {
+    context.updates.get(name).is_some_and(|update| !update.published && !update.is_behind())
 }
 
-/// Whether others count on a node: also one that went back from a change, or never took it up, serves with what it runs.
-fn serves(around: &Around<'_>, name: &NodeName, standing: &Standing<'_>) -> bool {
-    let rests = !is_giving_or_changing(standing) || around.hope.is_stuck(name);
-    !standing.set_aside && rests && all_healthy(standing) && !around.parting.contains(name)
+/// Whether the node counts as capacity. A node that rolled back or never applied its change still serves with
+/// its old release.
+fn serves(context: &ScheduleContext<'_>, name: &NodeName, node_state: &NodeState<'_>) -> bool {
+    let idle = !is_updating(node_state) || context.progress.is_stuck(name);
+    !node_state.failed && idle && all_healthy(node_state) && !context.departing.contains(name)
 }
 
-/// Whether a node's machine is there, and it is well and carries all that it shall. The last word of a machine that is gone
-/// is heard for a while.
-fn is_whole(around: &Around<'_>, standing: &Standing<'_>) -> bool {
-    let carries =
-        |name: &ComponentName| standing.heard.is_some_and(|heard| heard.status.components.contains_key(name));
-    standing.address.is_some()
-        && is_well(around.desired, standing)
-        && around.desired.carried[&standing.node.role].iter().all(carries)
+/// Whether the node has a machine, is ready, and runs all components of its role. The heartbeat alone is not
+/// enough, because it outlives a deleted machine.
+fn is_fully_ready(context: &ScheduleContext<'_>, node_state: &NodeState<'_>) -> bool {
+    let runs = |name: &ComponentName| {
+        node_state.heartbeat.is_some_and(|heartbeat| heartbeat.status.components.contains_key(name))
+    };
+    node_state.address.is_some()
+        && is_ready(context.desired, node_state)
+        && context.desired.role_components[&node_state.node.role].iter().all(runs)
 }
 
-/// Proof counts more than a try, and a try more than nothing.
-fn more<'a>(one: Proof<'a>, other: Proof<'a>) -> Proof<'a> {
+/// The more advanced of two canary states.
+fn furthest<'a>(one: CanaryState<'a>, other: CanaryState<'a>) -> CanaryState<'a> {
     match (one, other) {
-        (Proof::Proven, _) | (_, Proof::Proven) => Proof::Proven,
-        (Proof::Tried(..), _) => one,
+        (CanaryState::Passed, _) | (_, CanaryState::Passed) => CanaryState::Passed,
+        (CanaryState::Baking(..), _) => one,
         _ => other,
     }
 }
 
-/// How far one node is with what it shall run. One that is still booting proves nothing.
-fn proof_of<'a>(around: &Around<'a>, name: &'a NodeName) -> Proof<'a> {
-    let (standing, prospect) = (&around.standings[name], around.prospects.get(name));
-    if prospect.is_some_and(|prospect| prospect.failed.is_some()) {
-        return Proof::Tried(name, None);
+/// The canary state of one node. A node that is still booting validates nothing.
+fn canary_state_of<'a>(context: &ScheduleContext<'a>, name: &'a NodeName) -> CanaryState<'a> {
+    let (node_state, update) = (&context.node_states[name], context.updates.get(name));
+    if update.is_some_and(|update| update.failed.is_some()) {
+        return CanaryState::Baking(name, None);
     }
-    let Some(prospect) = prospect.filter(|prospect| prospect.has_all()) else {
-        return Proof::Untried;
+    let Some(update) = update.filter(|update| update.is_fully_published()) else {
+        return CanaryState::Untried;
     };
-    let well =
-        standing.seen.and_then(|seen| seen.well.as_ref()).filter(|well| well.content == prospect.content);
-    let proven_at = well.map(|well| well.since.plus(u64::from(around.desired.limits.canary_seconds) * 1000));
-    // Of a node that is silent, only the time counts in which it was heard.
-    let last_heard = standing.seen.and_then(|seen| seen.heard.as_ref()).map(|heard| heard.at);
-    let until = if standing.heard.is_some() { around.now } else { last_heard.unwrap_or_default() };
-    match proven_at {
-        Some(at) if at <= until => Proof::Proven,
-        at => Proof::Tried(name, at.filter(|_| standing.heard.is_some())),
+    let healthy_period = node_state
+        .observed
+        .and_then(|observation| observation.healthy_period.as_ref())
+        .filter(|healthy_period| healthy_period.content == update.content);
+    let passes_at = healthy_period.map(|healthy_period| {
+        healthy_period.since.plus(u64::from(context.desired.limits.min_ready_seconds) * 1000)
+    });
+    // For an unreachable node, only the time until its last heartbeat counts.
+    let last_heartbeat_at = node_state
+        .observed
+        .and_then(|observation| observation.heartbeat.as_ref())
+        .map(|heartbeat| heartbeat.at);
+    let until =
+        if node_state.heartbeat.is_some() { context.now } else { last_heartbeat_at.unwrap_or_default() };
+    match passes_at {
+        Some(at) if at <= until => CanaryState::Passed,
+        at => CanaryState::Baking(name, at.filter(|_| node_state.heartbeat.is_some())),
     }
 }
 
-/// What a machine says of those that are to be replaced: one that stays is proven when it was well for long enough, and one that
-/// is newer than theirs is tried, however it is.
-fn proof_of_machine<'a>(around: &Around<'a>, name: &'a NodeName, replaced: &Replaced<'a>) -> Proof<'a> {
+/// The canary state of a node for replacements. An unmarked machine passes once it has been healthy for the
+/// bake time. A machine that is newer than the marked ones is baking even while unhealthy.
+fn replacement_canary_state<'a>(
+    context: &ScheduleContext<'a>,
+    name: &'a NodeName,
+    replaced: &Replacements<'a>,
+) -> CanaryState<'a> {
     if replaced.due.contains(name) {
-        return if replaced.begun.contains(name) { Proof::Tried(name, None) } else { Proof::Untried };
+        return if replaced.begun.contains(name) {
+            CanaryState::Baking(name, None)
+        } else {
+            CanaryState::Untried
+        };
     }
-    let standing = &around.standings[name];
-    let well = standing.seen.and_then(|seen| seen.well.as_ref()).filter(|_| is_whole(around, standing));
-    let proven_at = well.map(|well| well.since.plus(u64::from(around.desired.limits.canary_seconds) * 1000));
-    match proven_at {
-        Some(at) if at <= around.now => Proof::Proven,
-        None if !replaced.newer.contains(name) => Proof::Untried,
-        at => Proof::Tried(name, at),
+    let node_state = &context.node_states[name];
+    let healthy_period = node_state
+        .observed
+        .and_then(|observation| observation.healthy_period.as_ref())
+        .filter(|_| is_fully_ready(context, node_state));
+    let passes_at = healthy_period.map(|healthy_period| {
+        healthy_period.since.plus(u64::from(context.desired.limits.min_ready_seconds) * 1000)
+    });
+    match passes_at {
+        Some(at) if at <= context.now => CanaryState::Passed,
+        None if !replaced.newer.contains(name) => CanaryState::Untried,
+        at => CanaryState::Baking(name, at),
     }
 }

@@ -9,106 +9,121 @@ use castrum_model::names::{
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 
-use crate::cluster::nodes::{occupant, role_of};
+use crate::cluster::nodes::{infer_role, occupant};
 use crate::desired::Desired;
-use crate::observed::{Heard, Observed};
+use crate::observed::{Heartbeat, Observed};
 use crate::plan::{Action, Plan};
 
-/// Why nothing of a node serves.
+/// Why a whole node is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Away {
+pub(super) enum DownReason {
     Off,
     Paused,
     Gone,
-    /// Its machine is lent, and carries another node until that leaves.
+    /// The node's existing host still runs another node.
     Occupied,
-    Unheard,
-    Silent,
+    NeverConnected,
+    Unreachable,
 }
 
-impl Away {
+impl DownReason {
     fn as_str(self) -> &'static str {
         match self {
             Self::Off => "its machine is off",
             Self::Paused => "its machine is paused",
-            Self::Gone => "its machine is not there",
-            Self::Occupied => "its machine carries another node",
-            Self::Unheard => "its agent is not heard",
-            Self::Silent => "its agent has been silent",
+            Self::Gone => "its machine does not exist",
+            Self::Occupied => "its host still runs another node",
+            Self::NeverConnected => "its agent has not connected",
+            Self::Unreachable => "its agent is unreachable",
         }
     }
 
-    /// Whether a machine that is made or switched on brings it back.
+    /// Whether creating or powering on the machine brings the node back.
     fn ends_with_machine(self) -> bool {
         matches!(self, Self::Off | Self::Gone | Self::Occupied)
     }
 }
 
-/// One node.
+/// The serving state of one node.
 #[derive(Debug)]
-pub(super) struct Post<'a> {
+pub(super) struct NodeCapacity<'a> {
     pub(super) role: Role,
-    /// The group that declares it; `None`: it is not declared any more.
+    /// The node's group, or `None` if the node is no longer declared.
     pub(super) group: Option<&'a GroupName>,
     pub(super) zone: Option<&'a str>,
-    /// Why nothing of it serves.
-    pub(super) away: Option<Away>,
-    /// What it holds, and whether that serves.
-    held: BTreeMap<&'a ComponentName, Holds<'a>>,
+    /// Why the whole node is down, if it is.
+    pub(super) down: Option<DownReason>,
+    /// The components that the node runs, and their state.
+    components: BTreeMap<&'a ComponentName, ComponentState<'a>>,
 }
 
-/// How a node holds a component.
+/// The state of a component on a node.
 #[derive(Debug)]
-struct Holds<'a> {
+struct ComponentState<'a> {
     applied: &'a Digest,
     restored: Option<&'a str>,
-    /// How it is, if it does not serve.
-    ill: Option<Phase>,
-    /// Whether that it serves is only assumed, until its checks were run.
-    settles: bool,
+    /// The component's phase, if it is not serving.
+    unhealthy: Option<Phase>,
+    /// Whether the component is only assumed to serve because its checks have not run yet.
+    unverified: bool,
 }
 
-/// The part of a group that is in one zone.
-pub(super) type Part<'a> = (&'a GroupName, &'a str);
+/// The nodes of a group in one zone.
+pub(super) type GroupZone<'a> = (&'a GroupName, &'a str);
 
-/// Every node that is declared, or may still be there, and how many of them serve.
+/// The serving state of every declared or remaining node, with counts per role and zone.
 #[derive(Debug, Default)]
-pub(super) struct Posts<'a> {
-    pub(super) nodes: BTreeMap<&'a NodeName, Post<'a>>,
-    pub(super) there: BTreeMap<Role, usize>,
+pub(super) struct ClusterCapacity<'a> {
+    pub(super) nodes: BTreeMap<&'a NodeName, NodeCapacity<'a>>,
+    pub(super) machine_counts: BTreeMap<Role, usize>,
     serving: BTreeMap<Role, usize>,
-    parts: BTreeMap<Part<'a>, usize>,
+    parts: BTreeMap<GroupZone<'a>, usize>,
 }
 
-impl<'a> Posts<'a> {
-    /// From what is declared, and that as it is seen: with masters that are declared no more, until others have taken their place.
-    pub(super) fn of(
+impl<'a> ClusterCapacity<'a> {
+    /// Builds the initial state. `desired` is `declared` adjusted to the observed machines, so it includes
+    /// undeclared masters that are still needed.
+    pub(super) fn new(
         declared: &Desired,
         desired: &'a Desired,
         observed: &'a Observed,
         now: Timestamp,
     ) -> Self {
-        let heard = |name: &NodeName| observed.nodes.get(name).and_then(|seen| seen.heard.as_ref());
+        let heartbeat =
+            |name: &NodeName| observed.nodes.get(name).and_then(|observation| observation.heartbeat.as_ref());
         let planned = desired.nodes.iter().map(|(name, node)| {
-            let away = away(desired, observed, &node.machine, heard(name), now);
+            let down = down_reason(desired, observed, &node.machine, heartbeat(name), now);
             let group = declared.nodes.contains_key(name).then_some(&node.group);
             let zone = group.and_then(|_| desired.zone_of(node));
-            (name, Post { role: node.role, group, zone, away, held: held(heard(name)) })
+            (
+                name,
+                NodeCapacity {
+                    role: node.role,
+                    group,
+                    zone,
+                    down,
+                    components: component_states(heartbeat(name)),
+                },
+            )
         });
-        let mut posts: BTreeMap<_, _> = planned.collect();
+        let mut entries: BTreeMap<_, _> = planned.collect();
         let machines = observed.resources.keys().filter(|path| path.kind == ResourceKind::Machine);
         for path in machines {
-            let Some((name, seen)) = observed.nodes.get_key_value(path.name.as_str()) else { continue };
-            let Some(heard) = seen.heard.as_ref().filter(|_| !desired.nodes.contains_key(name)) else {
+            let Some((name, observation)) = observed.nodes.get_key_value(path.name.as_str()) else {
                 continue;
             };
-            let away = away(desired, observed, path, Some(heard), now);
-            let (role, held) = (role_of(desired, heard), held(Some(heard)));
-            posts.insert(name, Post { role, group: None, zone: None, away, held });
+            let Some(heartbeat) =
+                observation.heartbeat.as_ref().filter(|_| !desired.nodes.contains_key(name))
+            else {
+                continue;
+            };
+            let down = down_reason(desired, observed, path, Some(heartbeat), now);
+            let (role, components) = (infer_role(desired, heartbeat), component_states(Some(heartbeat)));
+            entries.insert(name, NodeCapacity { role, group: None, zone: None, down, components });
         }
         let mut all = Self::default();
-        for (name, post) in posts {
-            all.put(name, post);
+        for (name, entry) in entries {
+            all.put(name, entry);
         }
         all
     }
@@ -118,203 +133,221 @@ impl<'a> Posts<'a> {
         self.serving.get(&role).copied().unwrap_or_default()
     }
 
-    /// How many nodes of a part of a group serve.
-    pub(super) fn serving_in(&self, part: Part<'_>) -> usize {
+    /// How many nodes of a group serve in one zone.
+    pub(super) fn serving_in(&self, part: GroupZone<'_>) -> usize {
         self.parts.get(&part).copied().unwrap_or_default()
     }
 
-    fn put(&mut self, name: &'a NodeName, post: Post<'a>) {
-        *self.there.entry(post.role).or_default() += post.machines();
-        if post.serves() {
-            *self.serving.entry(post.role).or_default() += 1;
-            post.part().into_iter().for_each(|part| *self.parts.entry(part).or_default() += 1);
+    fn put(&mut self, name: &'a NodeName, entry: NodeCapacity<'a>) {
+        *self.machine_counts.entry(entry.role).or_default() += entry.machines();
+        if entry.serves() {
+            *self.serving.entry(entry.role).or_default() += 1;
+            entry.part().into_iter().for_each(|part| *self.parts.entry(part).or_default() += 1);
         }
-        self.nodes.insert(name, post);
+        self.nodes.insert(name, entry);
     }
 
-    fn take(&mut self, name: &NodeName) -> Option<(&'a NodeName, Post<'a>)> {
-        let (name, post) = self.nodes.remove_entry(name)?;
+    fn take(&mut self, name: &NodeName) -> Option<(&'a NodeName, NodeCapacity<'a>)> {
+        let (name, entry) = self.nodes.remove_entry(name)?;
         let less = |count: Option<&mut usize>| count.into_iter().for_each(|count| *count -= 1);
-        *self.there.entry(post.role).or_default() -= post.machines();
-        if post.serves() {
-            less(self.serving.get_mut(&post.role));
-            post.part().into_iter().for_each(|part| less(self.parts.get_mut(&part)));
+        *self.machine_counts.entry(entry.role).or_default() -= entry.machines();
+        if entry.serves() {
+            less(self.serving.get_mut(&entry.role));
+            entry.part().into_iter().for_each(|part| less(self.parts.get_mut(&part)));
         }
-        Some((name, post))
+        Some((name, entry))
     }
 
     /// Whether a node is declared.
     pub(super) fn is_declared(&self, node: &NodeName) -> bool {
-        self.nodes.get(node).is_some_and(|post| post.group.is_some())
+        self.nodes.get(node).is_some_and(|entry| entry.group.is_some())
     }
 
-    /// All that a node holds.
-    pub(super) fn held_by(&self, node: &NodeName) -> impl Iterator<Item = &'a ComponentName> {
-        self.nodes.get(node).into_iter().flat_map(|post| post.held.keys().copied())
+    /// The components that a node runs.
+    pub(super) fn components_on(&self, node: &NodeName) -> impl Iterator<Item = &'a ComponentName> {
+        self.nodes.get(node).into_iter().flat_map(|entry| entry.components.keys().copied())
     }
 
-    /// What a manifest makes otherwise of what its node holds.
+    /// The running components that a manifest changes or removes.
     pub(super) fn differing(&self, manifest: &'a Manifest) -> impl Iterator<Item = &'a ComponentName> {
-        let post = self.nodes.get(&manifest.node);
-        let held = post.into_iter().flat_map(|post| &post.held);
-        held.filter_map(|(name, holds)| {
-            let wanted = manifest.components.iter().find(|wanted| wanted.name == **name);
-            wanted.is_none_or(|wanted| manifest.applied(wanted) != holds.applied).then_some(*name)
+        let entry = self.nodes.get(&manifest.node);
+        let components = entry.into_iter().flat_map(|entry| &entry.components);
+        components.filter_map(|(name, state)| {
+            let target = manifest.components.iter().find(|target| target.name == **name);
+            target.is_none_or(|target| manifest.desired_digest(target) != state.applied).then_some(*name)
         })
     }
 
-    /// What a manifest lays down of a backup on its node.
+    /// The running components that a manifest restores from a backup.
     pub(super) fn restored(&self, manifest: &'a Manifest) -> impl Iterator<Item = &'a ComponentName> {
-        let post = self.nodes.get(&manifest.node);
+        let entry = self.nodes.get(&manifest.node);
         manifest.components.iter().filter_map(move |component| {
-            let wanted = component.restore.as_ref()?.id.as_str();
-            let holds = post?.held.get(&component.name)?;
-            (holds.restored != Some(wanted)).then_some(&component.name)
+            let target = component.restore.as_ref()?.id.as_str();
+            let state = entry?.components.get(&component.name)?;
+            (state.restored != Some(target)).then_some(&component.name)
         })
     }
 
     /// The node on a machine.
-    pub(super) fn on(&self, path: &ResourcePath) -> Option<&'a NodeName> {
+    pub(super) fn node_on(&self, path: &ResourcePath) -> Option<&'a NodeName> {
         self.nodes.get_key_value(&path.node()?).map(|(name, _)| *name)
     }
 
-    /// Takes in that a round has come to its end: whatever it was to bring up is up.
-    pub(super) fn pass(&mut self, round: &'a Plan) {
+    /// Advances past a round, assuming that everything it started is now serving.
+    pub(super) fn complete_round(&mut self, round: &'a Plan) {
         for step in &round.steps {
             match &step.action {
                 Action::Publish { manifest, .. } => {
-                    self.change(&manifest.node, |post| post.take_up(manifest));
+                    self.change(&manifest.node, |entry| entry.apply_manifest(manifest));
                 }
-                Action::Ensure(_) => self.bring_up(&step.action, Away::ends_with_machine),
-                Action::Enroll { .. } | Action::Readmit { .. } => self.bring_up(&step.action, |_| true),
+                Action::Ensure(_) => self.bring_up(&step.action, DownReason::ends_with_machine),
+                Action::Enroll { .. } | Action::Reenroll { .. } => self.bring_up(&step.action, |_| true),
                 Action::Remove { path } => self.remove(path),
-                Action::Fill { .. }
-                | Action::Found { .. }
-                | Action::Charter { .. }
+                Action::Upload { .. }
+                | Action::SetBootstrapNode { .. }
+                | Action::SetMembers { .. }
                 | Action::EndRestore { .. }
-                | Action::RestoreAgain { .. }
+                | Action::RestartRestore { .. }
                 | Action::Renew { .. }
-                | Action::TurnKeys { .. }
+                | Action::AdvanceKeyRotation { .. }
                 | Action::EndReplacement { .. }
-                | Action::Leave { .. } => {}
+                | Action::Decommission { .. } => {}
             }
         }
     }
 
-    /// A machine goes: for good, or until another is made in its place.
+    /// Records a deleted machine. A declared node stays listed as down until it is re-created.
     fn remove(&mut self, path: &ResourcePath) {
-        let Some(name) = self.on(path) else { return };
-        if self.nodes.get(name).is_some_and(|post| post.group.is_some()) {
-            self.change(name, |post| post.away = Some(Away::Gone));
+        let Some(name) = self.node_on(path) else { return };
+        if self.nodes.get(name).is_some_and(|entry| entry.group.is_some()) {
+            self.change(name, |entry| entry.down = Some(DownReason::Gone));
         } else {
             self.take(name);
         }
     }
 
-    fn bring_up(&mut self, action: &Action, ends: fn(Away) -> bool) {
+    fn bring_up(&mut self, action: &Action, ends: fn(DownReason) -> bool) {
         if let Some(node) = action.node() {
-            self.change(&node, |post| {
-                // A machine that is made anew holds nothing of what the one before had.
-                if post.away == Some(Away::Gone) {
-                    post.held.clear();
+            self.change(&node, |entry| {
+                // A re-created machine has none of the previous machine's components.
+                if entry.down == Some(DownReason::Gone) {
+                    entry.components.clear();
                 }
-                post.away = post.away.filter(|away| !ends(*away));
+                entry.down = entry.down.filter(|down| !ends(*down));
             });
         }
     }
 
-    fn change(&mut self, node: &NodeName, change: impl FnOnce(&mut Post<'a>)) {
-        if let Some((name, mut post)) = self.take(node) {
-            change(&mut post);
-            self.put(name, post);
+    fn change(&mut self, node: &NodeName, change: impl FnOnce(&mut NodeCapacity<'a>)) {
+        if let Some((name, mut entry)) = self.take(node) {
+            change(&mut entry);
+            self.put(name, entry);
         }
     }
 }
 
-impl<'a> Post<'a> {
-    /// How many machines it is: two nodes that are to be on one after the other are one.
+impl<'a> NodeCapacity<'a> {
+    /// How many machines the node counts as: 0 while another node occupies its host, otherwise 1.
     fn machines(&self) -> usize {
-        usize::from(self.away != Some(Away::Occupied))
+        usize::from(self.down != Some(DownReason::Occupied))
     }
 
-    /// The part of its group that it is in.
-    pub(super) fn part(&self) -> Option<Part<'a>> {
+    /// The node's group and zone.
+    pub(super) fn part(&self) -> Option<GroupZone<'a>> {
         Some((self.group?, self.zone.unwrap_or_default()))
     }
 
-    fn take_up(&mut self, manifest: &'a Manifest) {
-        let holds = |component: &'a ComponentManifest| {
+    fn apply_manifest(&mut self, manifest: &'a Manifest) {
+        let state = |component: &'a ComponentManifest| {
             let restored = component.restore.as_ref().map(|restore| restore.id.as_str());
             (
                 &component.name,
-                Holds { applied: manifest.applied(component), restored, ill: None, settles: false },
+                ComponentState {
+                    applied: manifest.desired_digest(component),
+                    restored,
+                    unhealthy: None,
+                    unverified: false,
+                },
             )
         };
-        (self.away, self.role) = (None, manifest.role);
-        self.held = manifest.components.iter().map(|component| holds(component)).collect();
+        (self.down, self.role) = (None, manifest.role);
+        self.components = manifest.components.iter().map(|component| state(component)).collect();
     }
 
-    /// Whether a component serves here.
-    pub(super) fn has(&self, name: &ComponentName) -> bool {
-        self.away.is_none() && self.held.get(name).is_some_and(|holds| holds.ill.is_none())
+    /// Whether the component is serving on this node.
+    pub(super) fn serves_component(&self, name: &ComponentName) -> bool {
+        self.down.is_none() && self.components.get(name).is_some_and(|state| state.unhealthy.is_none())
     }
 
-    /// Whether all that it holds serves.
+    /// Whether all of the node's components are serving.
     pub(super) fn serves(&self) -> bool {
-        self.away.is_none() && !self.held.is_empty() && self.held.values().all(|holds| holds.ill.is_none())
+        self.down.is_none()
+            && !self.components.is_empty()
+            && self.components.values().all(|state| state.unhealthy.is_none())
     }
 
-    /// The same, as its checks have found.
-    pub(super) fn surely_serves(&self) -> bool {
-        self.serves() && !self.held.values().any(|holds| holds.settles)
+    /// Whether all of the node's components are serving and their checks confirm it.
+    pub(super) fn is_verified_serving(&self) -> bool {
+        self.serves() && !self.components.values().any(|state| state.unverified)
     }
 
-    /// Why it does not serve, as far as that can be told.
-    pub(super) fn why(&self, of: Option<&ComponentName>) -> Option<String> {
-        if let Some(away) = self.away {
-            return Some(away.as_str().to_owned());
+    /// Why the node, or the given component on it, is not serving, if known.
+    pub(super) fn not_serving_reason(&self, component: Option<&ComponentName>) -> Option<String> {
+        if let Some(down) = self.down {
+            return Some(down.as_str().to_owned());
         }
-        let counts = |(name, _): &(&&'a ComponentName, &Holds<'a>)| of.is_none_or(|of| **name == of);
-        let ill = self.held.iter().filter(counts).find_map(|(name, holds)| Some((name, holds.ill?)));
-        ill.map(|(name, phase)| format!("{name} is {phase} there"))
+        let counts = |(name, _): &(&&'a ComponentName, &ComponentState<'a>)| {
+            component.is_none_or(|component| **name == component)
+        };
+        let unhealthy =
+            self.components.iter().filter(counts).find_map(|(name, state)| Some((name, state.unhealthy?)));
+        unhealthy.map(|(name, phase)| format!("{name} is {phase} there"))
     }
 }
 
-fn held(heard: Option<&Heard>) -> BTreeMap<&ComponentName, Holds<'_>> {
-    let known = heard.into_iter().flat_map(|heard| &heard.status.components);
-    let holds = known.map(|(name, status)| {
-        // What is only awaited anew after its agent came back may be in use.
+fn component_states(heartbeat: Option<&Heartbeat>) -> BTreeMap<&ComponentName, ComponentState<'_>> {
+    let known = heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.components);
+    let state = known.map(|(name, status)| {
+        // A component whose checks are pending after an agent restart may still be in use.
         let serves = matches!(status.phase, Phase::Healthy | Phase::Settling);
-        let ill = (!serves).then_some(status.phase);
-        let settles = status.phase == Phase::Settling;
-        (name, Holds { applied: &status.applied, restored: status.restored.as_deref(), ill, settles })
+        let unhealthy = (!serves).then_some(status.phase);
+        let unverified = status.phase == Phase::Settling;
+        (
+            name,
+            ComponentState {
+                applied: &status.applied,
+                restored: status.restored.as_deref(),
+                unhealthy,
+                unverified,
+            },
+        )
     });
-    holds.collect()
+    state.collect()
 }
 
-/// Why nothing of a node serves.
-fn away(
+/// Why the whole node is down, if it is.
+fn down_reason(
     desired: &Desired,
     observed: &Observed,
     path: &ResourcePath,
-    heard: Option<&Heard>,
+    heartbeat: Option<&Heartbeat>,
     now: Timestamp,
-) -> Option<Away> {
-    let machine = observed.resources.get(path).and_then(|seen| seen.machine.as_ref());
+) -> Option<DownReason> {
+    let machine = observed.resources.get(path).and_then(|observation| observation.machine.as_ref());
     match machine.map(|machine| machine.power) {
-        Some(PowerState::Off) => return Some(Away::Off),
-        Some(PowerState::Paused) => return Some(Away::Paused),
+        Some(PowerState::Off) => return Some(DownReason::Off),
+        Some(PowerState::Paused) => return Some(DownReason::Paused),
         Some(PowerState::On | PowerState::Unknown) | None => {}
     }
-    let silence = u64::from(desired.limits.silence_seconds) * 1000;
-    let heard_lately = heard.is_some_and(|heard| heard.at.plus(silence) > now);
-    // The last word of a machine that is gone says nothing; one that its place does not show may be there.
-    let may_be_there = machine.is_some() || observed.blind_to(path).is_some();
-    match (machine, heard) {
-        _ if heard_lately && may_be_there => None,
-        (None, _) if occupant(desired, observed, path).is_some() => Some(Away::Occupied),
-        (None, _) => Some(Away::Gone),
-        (Some(_), None) => Some(Away::Unheard),
-        (Some(_), Some(_)) => Some(Away::Silent),
+    let timeout_ms = u64::from(desired.limits.heartbeat_seconds) * 1000;
+    let has_recent_heartbeat = heartbeat.is_some_and(|heartbeat| heartbeat.at.plus(timeout_ms) > now);
+    // A heartbeat from a deleted machine means nothing, but a machine in an unobserved site may exist.
+    let may_exist = machine.is_some() || observed.observation_failure(path).is_some();
+    match (machine, heartbeat) {
+        _ if has_recent_heartbeat && may_exist => None,
+        (None, _) if occupant(desired, observed, path).is_some() => Some(DownReason::Occupied),
+        (None, _) => Some(DownReason::Gone),
+        (Some(_), None) => Some(DownReason::NeverConnected),
+        (Some(_), Some(_)) => Some(DownReason::Unreachable),
     }
 }

@@ -4,385 +4,492 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, GroupName, NodeName, Role};
 
-use super::capacity::{Post, Posts};
-use super::{Breach, Hand, Notice, Proof, Rule, least_of_group};
+use super::capacity::{ClusterCapacity, NodeCapacity};
+use super::{
+    AvailabilityRule, Disruption, DisruptionReport, DisruptionWarning, Violation, min_serving_in_group,
+};
 use crate::desired::Desired;
 use crate::plan::NodeList;
 
-/// What a breach or a notice is about, beside its rule; of each, the first is told.
-type About = (Rule, String);
+/// A rule and the group or zone that it applies to. Only the first violation per key is reported.
+type ViolationKey = (AvailabilityRule, String);
 
-/// Who counts for a rule.
-type Counts<'n> = &'n dyn Fn(&Post<'_>) -> bool;
+/// Selects the nodes that a rule applies to.
+type NodeFilter<'n> = &'n dyn Fn(&NodeCapacity<'_>) -> bool;
 
-pub(super) struct Rules<'a> {
+pub(super) struct RuleChecker<'a> {
     desired: &'a Desired,
-    /// What masters keep copies of for each other.
+    /// The components that are replicated across the masters.
     replicated: Vec<&'a ComponentName>,
     masters: BTreeSet<&'a NodeName>,
     /// How many public and private agents are declared.
     public: usize,
     private: usize,
-    /// By group and zone, how many agents are declared.
+    /// The number of declared agents, by group and zone.
     groups: BTreeMap<&'a GroupName, BTreeMap<&'a str, usize>>,
-    moments: usize,
-    notices: BTreeMap<Words, BTreeSet<String>>,
-    breaches: BTreeMap<About, Breach>,
+    points_checked: usize,
+    warnings: BTreeMap<WarningKind, BTreeSet<String>>,
+    violations: BTreeMap<ViolationKey, Violation>,
 }
 
-/// Whether a quorum is kept while somebody is away.
-enum Kept {
-    Yes,
-    No(Rule),
-    /// It cannot be, with so few masters.
-    TooFew(Words),
+/// Whether the quorum survives a disruption.
+enum QuorumOutcome {
+    Survives,
+    Violated(AvailabilityRule),
+    /// The disruption is unavoidable with so few masters.
+    Unavoidable(WarningKind),
 }
 
-/// One moment: who serves, and what is taken away.
-struct Moment<'n, 'a> {
-    posts: &'n Posts<'a>,
-    hand: &'n Hand<'a>,
+/// One point in the plan: the serving nodes, and what the rollout takes down.
+struct PlanPoint<'n, 'a> {
+    capacity: &'n ClusterCapacity<'a>,
+    disruption: &'n Disruption<'a>,
     round: Option<usize>,
 }
 
-impl<'a> Rules<'a> {
-    pub(super) fn new(desired: &'a Desired, posts: &Posts<'a>) -> Self {
+impl<'a> RuleChecker<'a> {
+    pub(super) fn new(desired: &'a Desired, capacity: &ClusterCapacity<'a>) -> Self {
         let renderer = &desired.renderer;
-        let replicated = desired.carried[&Role::Master].iter();
+        let replicated = desired.role_components[&Role::Master].iter();
         let replicated = replicated
-            .filter(|name| renderer.is_quorum(name) || renderer.checks_for_changes(name).next().is_some());
+            .filter(|name| renderer.is_quorum(name) || renderer.upgrade_gates(name).next().is_some());
         let declared = |role: Role| desired.nodes.iter().filter(move |(_, node)| node.role == role);
         let masters = declared(Role::Master).map(|(name, _)| name).collect();
-        let to_be = |role: Role| desired.nodes.values().filter(|node| node.next_role == role).count();
-        let (public, private) = (to_be(Role::PublicAgent), to_be(Role::Agent));
+        let count_next_role =
+            |role: Role| desired.nodes.values().filter(|node| node.next_role == role).count();
+        let (public, private) = (count_next_role(Role::PublicAgent), count_next_role(Role::Agent));
         let mut groups: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
         for (group, zone) in
-            posts.nodes.values().filter(|post| post.role != Role::Master).filter_map(Post::part)
+            capacity.nodes.values().filter(|entry| entry.role != Role::Master).filter_map(NodeCapacity::part)
         {
             *groups.entry(group).or_default().entry(zone).or_default() += 1;
         }
-        let (replicated, notices, breaches) = (replicated.collect(), BTreeMap::new(), BTreeMap::new());
-        Self { desired, replicated, masters, public, private, groups, moments: 0, notices, breaches }
+        let (replicated, warnings, violations) = (replicated.collect(), BTreeMap::new(), BTreeMap::new());
+        Self {
+            desired,
+            replicated,
+            masters,
+            public,
+            private,
+            groups,
+            points_checked: 0,
+            warnings,
+            violations,
+        }
     }
 
-    /// Says what a restore takes from everybody, as whoever asked for it knows.
+    /// Adds a warning for each pending restore that bootstraps its component again.
     pub(super) fn note_restores(&mut self) {
         let renderer = &self.desired.renderer;
-        let refounded = self.desired.state.restores().keys().filter(|name| renderer.has_membership(name));
-        refounded.for_each(|name| self.notice(Words::Refounded, name));
+        let rebootstrapped =
+            self.desired.state.restores().keys().filter(|name| renderer.has_membership(name));
+        rebootstrapped.for_each(|name| self.warn(WarningKind::Rebootstrapped, name));
     }
 
-    /// What was found.
-    pub(super) fn finish(self) -> Proof {
-        let notices = self.notices.iter().map(|(words, subjects)| words.notice(subjects)).collect();
-        Proof { moments: self.moments, notices, breaches: self.breaches.into_values().collect() }
+    /// Returns the report.
+    pub(super) fn finish(self) -> DisruptionReport {
+        let warnings = self.warnings.iter().map(|(kind, subjects)| kind.into_warning(subjects)).collect();
+        DisruptionReport {
+            points_checked: self.points_checked,
+            warnings,
+            violations: self.violations.into_values().collect(),
+        }
     }
 
-    /// Looks at the worst moment of a round: all that our hand takes is away.
-    pub(super) fn judge(&mut self, posts: &Posts<'a>, hand: &Hand<'a>, round: Option<usize>) {
-        self.moments += 1;
-        if hand.changed.is_empty() && hand.removed.is_empty() {
+    /// Checks the worst point of a round, when all of its disruptions happen at once.
+    pub(super) fn check(
+        &mut self,
+        capacity: &ClusterCapacity<'a>,
+        disruption: &Disruption<'a>,
+        round: Option<usize>,
+    ) {
+        self.points_checked += 1;
+        if disruption.changed.is_empty() && disruption.removed.is_empty() {
             return;
         }
-        let moment = Moment { posts, hand, round };
-        self.masters(&moment);
-        self.batch(&moment);
-        self.public_agents(&moment);
-        self.private_agents(&moment);
-        self.groups(&moment, hand.changed.keys().copied());
-        self.groups(&moment, hand.removed.iter().copied());
+        let point = PlanPoint { capacity, disruption, round };
+        self.masters(&point);
+        self.batch(&point);
+        self.public_agents(&point);
+        self.private_agents(&point);
+        self.groups(&point, disruption.changed.keys().copied());
+        self.groups(&point, disruption.removed.iter().copied());
     }
 
-    fn masters(&mut self, moment: &Moment<'_, 'a>) {
-        let mut breaks: BTreeMap<(Rule, BTreeSet<&'a NodeName>), Vec<&'a ComponentName>> = BTreeMap::new();
+    fn masters(&mut self, point: &PlanPoint<'_, 'a>) {
+        let mut breaks: BTreeMap<(AvailabilityRule, BTreeSet<&'a NodeName>), Vec<&'a ComponentName>> =
+            BTreeMap::new();
         for name in self.replicated.clone() {
-            let (serving, taken) = self.masters_with(moment, name);
-            match self.quorum_without(serving, taken.len()) {
-                _ if taken.is_empty() => {}
-                _ if moment.hand.restored.contains(name) => self.notice(Words::Restore, name),
-                Kept::Yes => {}
-                Kept::TooFew(words) => self.notice(words, name),
-                Kept::No(rule) => breaks.entry((rule, taken)).or_default().push(name),
+            let (serving, taken_down) = self.masters_with(point, name);
+            match self.quorum_without(serving, taken_down.len()) {
+                _ if taken_down.is_empty() => {}
+                _ if point.disruption.restored.contains(name) => self.warn(WarningKind::Restore, name),
+                QuorumOutcome::Survives => {}
+                QuorumOutcome::Unavoidable(kind) => self.warn(kind, name),
+                QuorumOutcome::Violated(rule) => breaks.entry((rule, taken_down)).or_default().push(name),
             }
         }
-        for ((rule, taken), names) in breaks {
-            let (serving, _) = self.masters_with(moment, names[0]);
-            let (all, left) = (self.masters.len(), serving - taken.len());
+        for ((rule, taken_down), names) in breaks {
+            let (serving, _) = self.masters_with(point, names[0]);
+            let (all, left) = (self.masters.len(), serving - taken_down.len());
             let listed = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
-            let (have, bear) = if names.len() > 1 { ("have", "bear") } else { ("has", "bears") };
-            let fails = match rule {
-                Rule::Quorum => {
-                    format!("{listed} {have} {left} of {all} masters, and {} are needed", all / 2 + 1)
+            let (have, tolerate) = if names.len() > 1 { ("have", "tolerate") } else { ("has", "tolerates") };
+            let consequence = match rule {
+                AvailabilityRule::Quorum => {
+                    format!("{listed} {have} only {left} of {all} masters, but quorum needs {}", all / 2 + 1)
                 }
-                _ => format!("{listed} {have} {left} of {all} masters, and {bear} no further failure"),
+                _ => {
+                    format!("{listed} {have} only {left} of {all} masters and {tolerate} no further failure")
+                }
             };
-            let is_master = |post: &Post<'_>| post.role == Role::Master;
-            self.breach((rule, String::new()), moment, &is_master, Some(names[0]), taken, fails);
+            let is_master = |entry: &NodeCapacity<'_>| entry.role == Role::Master;
+            self.add_violation(
+                (rule, String::new()),
+                point,
+                &is_master,
+                Some(names[0]),
+                taken_down,
+                consequence,
+            );
         }
     }
 
-    /// How many masters have a component, and who of them is taken away.
-    fn masters_with(&self, moment: &Moment<'_, 'a>, name: &ComponentName) -> (usize, BTreeSet<&'a NodeName>) {
-        let has = |node: &&NodeName| moment.posts.nodes.get(*node).is_some_and(|post| post.has(name));
+    /// How many masters serve a component, and which of them are taken down.
+    fn masters_with(
+        &self,
+        point: &PlanPoint<'_, 'a>,
+        name: &ComponentName,
+    ) -> (usize, BTreeSet<&'a NodeName>) {
+        let has = |node: &&NodeName| {
+            point.capacity.nodes.get(*node).is_some_and(|entry| entry.serves_component(name))
+        };
         let serving = || self.masters.iter().copied().filter(has);
         let interrupted =
-            |node: &NodeName| moment.hand.changed.get(node).is_some_and(|all| all.contains(name));
+            |node: &NodeName| point.disruption.changed.get(node).is_some_and(|all| all.contains(name));
         (serving().count(), serving().filter(|node| interrupted(node)).collect())
     }
 
-    fn quorum_without(&self, serving: usize, taken: usize) -> Kept {
-        let (all, left) = (self.masters.len(), serving - taken);
+    fn quorum_without(&self, serving: usize, taken_down: usize) -> QuorumOutcome {
+        let (all, left) = (self.masters.len(), serving - taken_down);
         let needed = all / 2 + 1;
         match (serving >= needed && left < needed, serving > needed && left == needed) {
-            (true, _) if all > needed => Kept::No(Rule::Quorum),
-            (true, _) if all == 1 => Kept::TooFew(Words::SingleMaster),
-            (true, _) => Kept::TooFew(Words::TwoMasters),
-            (_, true) if all > needed + 1 => Kept::No(Rule::OneMoreFailure),
-            (_, true) => Kept::TooFew(Words::FewMasters),
-            _ => Kept::Yes,
+            (true, _) if all > needed => QuorumOutcome::Violated(AvailabilityRule::Quorum),
+            (true, _) if all == 1 => QuorumOutcome::Unavoidable(WarningKind::SingleMaster),
+            (true, _) => QuorumOutcome::Unavoidable(WarningKind::TwoMasters),
+            (_, true) if all > needed + 1 => QuorumOutcome::Violated(AvailabilityRule::OneMoreFailure),
+            (_, true) => QuorumOutcome::Unavoidable(WarningKind::FewMasters),
+            _ => QuorumOutcome::Survives,
         }
     }
 
-    fn batch(&mut self, moment: &Moment<'_, 'a>) {
-        let limit = self.desired.limits.agents_at_once as usize;
+    fn batch(&mut self, point: &PlanPoint<'_, 'a>) {
+        let limit = self.desired.limits.max_unavailable as usize;
         let is_agent =
-            |node: &NodeName| moment.posts.nodes.get(node).is_some_and(|post| post.role != Role::Master);
-        let taken: BTreeSet<&NodeName> =
-            moment.hand.changed.keys().copied().filter(|node| is_agent(node)).collect();
-        if taken.len() > limit {
-            let fails =
-                format!("{} agents are changed, and `rollout.maxUnavailable` is {limit}", taken.len());
-            self.breach((Rule::Batch, String::new()), moment, &|_| false, None, taken, fails);
+            |node: &NodeName| point.capacity.nodes.get(node).is_some_and(|entry| entry.role != Role::Master);
+        let taken_down: BTreeSet<&NodeName> =
+            point.disruption.changed.keys().copied().filter(|node| is_agent(node)).collect();
+        if taken_down.len() > limit {
+            let consequence = format!(
+                "{} agents would be updating, but `rollout.maxUnavailable` is {limit}",
+                taken_down.len()
+            );
+            self.add_violation(
+                (AvailabilityRule::Batch, String::new()),
+                point,
+                &|_| false,
+                None,
+                taken_down,
+                consequence,
+            );
         }
     }
 
-    fn public_agents(&mut self, moment: &Moment<'_, 'a>) {
-        let (serving, taken) = moment.of(Role::PublicAgent);
-        if taken.is_empty() || self.public == 0 {
+    fn public_agents(&mut self, point: &PlanPoint<'_, 'a>) {
+        let (serving, taken_down) = point.role_impact(Role::PublicAgent);
+        if taken_down.is_empty() || self.public == 0 {
             return;
         }
-        if moment.posts.there[&Role::PublicAgent] == 1 {
-            return taken.iter().for_each(|node| self.notice(Words::SinglePublic, node));
+        if point.capacity.machine_counts[&Role::PublicAgent] == 1 {
+            return taken_down.iter().for_each(|node| self.warn(WarningKind::SinglePublic, node));
         }
-        let (least, left) = (self.desired.limits.public_least(self.public).max(1), serving - taken.len());
-        let margin = moment.margin(&taken);
-        if left < least + margin {
-            let fails = format!("{left} public agents serve, and {least} must{}", also(margin));
-            let counts = |post: &Post<'_>| post.role == Role::PublicAgent && post.group.is_some();
-            self.breach((Rule::PublicMinimum, String::new()), moment, &counts, None, taken, fails);
-        }
-    }
-
-    /// Who is removed may be the last that serves, while those that are declared are not up yet.
-    fn private_agents(&mut self, moment: &Moment<'_, 'a>) {
-        let (serving, taken) = moment.of(Role::Agent);
-        let removes = taken.iter().any(|node| moment.hand.removed.contains(*node));
-        if removes && moment.posts.there[&Role::Agent] == 1 {
-            let groups = taken.iter().filter_map(|node| moment.posts.nodes.get(*node)?.group);
-            return groups.for_each(|group| self.notice(Words::SingleOfGroup, group));
-        }
-        if removes && taken.len() == serving && self.private > 0 {
-            let counts = |post: &Post<'_>| post.role == Role::Agent && post.group.is_some();
-            let fails = "no private agent serves".to_owned();
-            self.breach((Rule::Agents, String::new()), moment, &counts, None, taken, fails);
+        let (minimum, left) =
+            (self.desired.limits.min_public_agents(self.public).max(1), serving - taken_down.len());
+        let margin = point.margin(&taken_down);
+        if left < minimum + margin {
+            let consequence = format!(
+                "only {left} public agents would be available, but the minimum is {minimum}{}",
+                margin_suffix(margin)
+            );
+            let counts = |entry: &NodeCapacity<'_>| entry.role == Role::PublicAgent && entry.group.is_some();
+            self.add_violation(
+                (AvailabilityRule::MinAvailable, String::new()),
+                point,
+                &counts,
+                None,
+                taken_down,
+                consequence,
+            );
         }
     }
 
-    fn groups(&mut self, moment: &Moment<'_, 'a>, taken: impl Iterator<Item = &'a NodeName>) {
+    /// Checks that the last serving private agent is not deleted before the declared ones are up.
+    fn private_agents(&mut self, point: &PlanPoint<'_, 'a>) {
+        let (serving, taken_down) = point.role_impact(Role::Agent);
+        let removes = taken_down.iter().any(|node| point.disruption.removed.contains(*node));
+        if removes && point.capacity.machine_counts[&Role::Agent] == 1 {
+            let groups = taken_down.iter().filter_map(|node| point.capacity.nodes.get(*node)?.group);
+            return groups.for_each(|group| self.warn(WarningKind::SingleNodeGroup, group));
+        }
+        if removes && taken_down.len() == serving && self.private > 0 {
+            let counts = |entry: &NodeCapacity<'_>| entry.role == Role::Agent && entry.group.is_some();
+            let consequence = "no private agent would be available".to_owned();
+            self.add_violation(
+                (AvailabilityRule::Agents, String::new()),
+                point,
+                &counts,
+                None,
+                taken_down,
+                consequence,
+            );
+        }
+    }
+
+    fn groups(&mut self, point: &PlanPoint<'_, 'a>, taken_down: impl Iterator<Item = &'a NodeName>) {
         let mut touched: BTreeMap<_, BTreeMap<&'a str, BTreeSet<&'a NodeName>>> = BTreeMap::new();
-        for node in taken {
-            let Some(post) = moment.posts.nodes.get(node).filter(|post| post.serves()) else { continue };
-            let Some((group, zone)) = post.part().filter(|_| post.role != Role::Master) else { continue };
-            let key = (group, post.role == Role::Agent);
+        for node in taken_down {
+            let Some(entry) = point.capacity.nodes.get(node).filter(|entry| entry.serves()) else { continue };
+            let Some((group, zone)) = entry.part().filter(|_| entry.role != Role::Master) else { continue };
+            let key = (group, entry.role == Role::Agent);
             touched.entry(key).or_default().entry(zone).or_default().insert(node);
         }
-        for ((group, private), taken) in touched {
+        for ((group, private), taken_down) in touched {
             let zones = &self.groups[group];
             if zones.values().sum::<usize>() == 1 {
-                self.notice(Words::SingleOfGroup, group);
+                self.warn(WarningKind::SingleNodeGroup, group);
             } else if zones.len() > 1 || private {
-                self.group(moment, group, private, &taken);
+                self.group(point, group, private, &taken_down);
             }
         }
     }
 
     fn group(
         &mut self,
-        moment: &Moment<'_, 'a>,
+        point: &PlanPoint<'_, 'a>,
         group: &'a GroupName,
         private: bool,
-        taken: &BTreeMap<&'a str, BTreeSet<&'a NodeName>>,
+        taken_down: &BTreeMap<&'a str, BTreeSet<&'a NodeName>>,
     ) {
         let zones = &self.groups[group];
         let (all, spread) = (zones.values().sum(), zones.len() > 1);
-        let serving: usize = zones.keys().map(|zone| moment.posts.serving_in((group, zone))).sum();
-        let together: BTreeSet<&NodeName> = taken.values().flatten().copied().collect();
-        let counts = |post: &Post<'_>| post.group == Some(group);
+        let serving: usize = zones.keys().map(|zone| point.capacity.serving_in((group, zone))).sum();
+        let together: BTreeSet<&NodeName> = taken_down.values().flatten().copied().collect();
+        let counts = |entry: &NodeCapacity<'_>| entry.group == Some(group);
         let left = serving - together.len();
         if left == 0 {
             let where_else = if spread { " in any of its zones" } else { "" };
-            let fails = format!("nobody of the group {group} serves{where_else}");
-            return self.breach((Rule::Group, group.to_string()), moment, &counts, None, together, fails);
+            let consequence = format!("no node of group {group} would be available{where_else}");
+            return self.add_violation(
+                (AvailabilityRule::Group, group.to_string()),
+                point,
+                &counts,
+                None,
+                together,
+                consequence,
+            );
         }
-        // One after the other some have to be changed some time, however few are left.
-        let (least, margin) = (least_of_group(all), moment.margin(&together));
-        if private && moment.sure(&together) > 1 && left < least + margin {
-            let fails =
-                format!("{left} of {all} nodes of the group {group} serve, and {least} must{}", also(margin));
-            self.breach((Rule::Half, group.to_string()), moment, &counts, None, together, fails);
+        // A single node at a time is always allowed, or a degraded group could never be changed.
+        let (minimum, margin) = (min_serving_in_group(all), point.margin(&together));
+        if private && point.count_verified(&together) > 1 && left < minimum + margin {
+            let consequence = format!(
+                "only {left} of {all} nodes of group {group} would be available, but the minimum is {minimum}{}",
+                margin_suffix(margin)
+            );
+            self.add_violation(
+                (AvailabilityRule::Half, group.to_string()),
+                point,
+                &counts,
+                None,
+                together,
+                consequence,
+            );
         }
-        for (zone, taken) in taken.iter().filter(|(_, taken)| taken.len() > 1) {
-            if taken.len() == moment.posts.serving_in((group, zone)) {
-                let counts = |post: &Post<'_>| post.part() == Some((group, *zone));
-                let fails = format!("nobody of the group {group} serves in its zone {zone}");
-                let about = (Rule::Zone, format!("{group} {zone}"));
-                self.breach(about, moment, &counts, None, taken.clone(), fails);
+        for (zone, taken_down) in taken_down.iter().filter(|(_, taken_down)| taken_down.len() > 1) {
+            if taken_down.len() == point.capacity.serving_in((group, zone)) {
+                let counts = |entry: &NodeCapacity<'_>| entry.part() == Some((group, *zone));
+                let consequence = format!("no node of group {group} would be available in zone {zone}");
+                let key = (AvailabilityRule::Zone, format!("{group} {zone}"));
+                self.add_violation(key, point, &counts, None, taken_down.clone(), consequence);
             }
         }
     }
 
-    fn notice(&mut self, words: Words, subject: &dyn std::fmt::Display) {
-        self.notices.entry(words).or_default().insert(subject.to_string());
+    fn warn(&mut self, kind: WarningKind, subject: &dyn std::fmt::Display) {
+        self.warnings.entry(kind).or_default().insert(subject.to_string());
     }
 
-    /// Records that `fails`. Of those that count, who does not serve, or lacks the component `of`, is away already.
-    fn breach(
+    /// Records a violation. The selected nodes that are not serving, or do not serve `component`, are listed
+    /// as already down.
+    fn add_violation(
         &mut self,
-        about: About,
-        moment: &Moment<'_, 'a>,
-        counts: Counts<'_>,
-        of: Option<&ComponentName>,
-        taken: BTreeSet<&NodeName>,
-        fails: String,
+        key: ViolationKey,
+        point: &PlanPoint<'_, 'a>,
+        counts: NodeFilter<'_>,
+        component: Option<&ComponentName>,
+        taken_down: BTreeSet<&NodeName>,
+        consequence: String,
     ) {
-        if self.breaches.contains_key(&about) {
+        if self.violations.contains_key(&key) {
             return;
         }
-        let serves = |post: &Post<'_>| of.map_or_else(|| post.serves(), |name| post.has(name));
-        let away = moment.posts.nodes.iter().filter(|(_, post)| counts(post) && !serves(post));
-        let why = away.clone().find_map(|(_, post)| post.why(of));
-        let away: BTreeSet<NodeName> = away.map(|(name, _)| (*name).clone()).collect();
-        let taken = taken.into_iter().cloned().collect();
-        let remedy = remedy(about.0, &away, !moment.hand.removed.is_empty());
-        let breach = Breach { rule: about.0, round: moment.round, away, why, taken, fails, remedy };
-        self.breaches.insert(about, breach);
-    }
-}
-
-/// What is said of a minimum that is to hold with so many more gone.
-fn also(margin: usize) -> &'static str {
-    if margin > 0 { ", also when one more fails" } else { "" }
-}
-
-impl<'a> Moment<'_, 'a> {
-    /// How many of these are known to serve.
-    fn sure(&self, nodes: &BTreeSet<&NodeName>) -> usize {
-        nodes.iter().filter(|node| self.posts.nodes[**node].surely_serves()).count()
-    }
-
-    /// How many more than at the least are to be left: one may fail while several of these are changed.
-    fn margin(&self, taken: &BTreeSet<&'a NodeName>) -> usize {
-        let changed = taken.iter().copied().filter(|node| self.hand.changed.contains_key(node)).collect();
-        usize::from(self.sure(&changed) > 1)
-    }
-
-    /// How many nodes of a role serve, and who of them is taken away.
-    fn of(&self, role: Role) -> (usize, BTreeSet<&'a NodeName>) {
-        let hand = self.hand.changed.keys().chain(&self.hand.removed).copied();
-        let serves = |node: &&NodeName| {
-            self.posts.nodes.get(*node).is_some_and(|post| post.role == role && post.serves())
+        let serves = |entry: &NodeCapacity<'_>| {
+            component.map_or_else(|| entry.serves(), |name| entry.serves_component(name))
         };
-        (self.posts.serving(role), hand.filter(serves).collect())
+        let already_down = point.capacity.nodes.iter().filter(|(_, entry)| counts(entry) && !serves(entry));
+        let down_reason = already_down.clone().find_map(|(_, entry)| entry.not_serving_reason(component));
+        let already_down: BTreeSet<NodeName> = already_down.map(|(name, _)| (*name).clone()).collect();
+        let taken_down = taken_down.into_iter().cloned().collect();
+        let hint = hint_for(key.0, &already_down, !point.disruption.removed.is_empty());
+        let violation = Violation {
+            rule: key.0,
+            round: point.round,
+            already_down,
+            down_reason,
+            taken_down,
+            consequence,
+            hint,
+        };
+        self.violations.insert(key, violation);
     }
 }
 
-/// What a cluster is too small for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Words {
-    /// Of components: they are replicated over one master.
-    SingleMaster,
-    /// Of components: they are replicated over two masters.
-    TwoMasters,
-    /// Of components: they are replicated over three or four masters.
-    FewMasters,
-    /// Of components: all masters get what a backup holds.
-    Restore,
-    /// Of components: everybody leaves what there is for what a backup holds.
-    Refounded,
-    /// Of a public agent: there is no other.
-    SinglePublic,
-    /// Of groups: they have one node.
-    SingleOfGroup,
+/// The suffix for a minimum that includes a margin for one more failure.
+fn margin_suffix(margin: usize) -> &'static str {
+    if margin > 0 { ", plus one spare in case another fails" } else { "" }
 }
 
-impl Words {
-    pub(super) fn notice(self, subjects: &BTreeSet<String>) -> Notice {
+impl<'a> PlanPoint<'_, 'a> {
+    /// How many of these nodes are verified to be serving.
+    fn count_verified(&self, nodes: &BTreeSet<&NodeName>) -> usize {
+        nodes.iter().filter(|node| self.capacity.nodes[**node].is_verified_serving()).count()
+    }
+
+    /// The extra node that must stay in service while several nodes are changed, to tolerate one more
+    /// failure.
+    fn margin(&self, taken_down: &BTreeSet<&'a NodeName>) -> usize {
+        let changed =
+            taken_down.iter().copied().filter(|node| self.disruption.changed.contains_key(node)).collect();
+        usize::from(self.count_verified(&changed) > 1)
+    }
+
+    /// How many nodes of a role serve, and which of them are taken down.
+    fn role_impact(&self, role: Role) -> (usize, BTreeSet<&'a NodeName>) {
+        let disruption = self.disruption.changed.keys().chain(&self.disruption.removed).copied();
+        let serves = |node: &&NodeName| {
+            self.capacity.nodes.get(*node).is_some_and(|entry| entry.role == role && entry.serves())
+        };
+        (self.capacity.serving(role), disruption.filter(serves).collect())
+    }
+}
+
+/// The kinds of unavoidable disruption.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum WarningKind {
+    /// The listed components run on a single master.
+    SingleMaster,
+    /// The listed components are replicated across two masters.
+    TwoMasters,
+    /// The listed components are replicated across three or four masters.
+    FewMasters,
+    /// The listed components are restored on all masters at once.
+    Restore,
+    /// The listed components are bootstrapped from a backup, and every node rejoins them.
+    Rebootstrapped,
+    /// The listed node is the only public agent.
+    SinglePublic,
+    /// The listed groups have one node each.
+    SingleNodeGroup,
+}
+
+impl WarningKind {
+    pub(super) fn into_warning(self, subjects: &BTreeSet<String>) -> DisruptionWarning {
         let many = subjects.len() > 1;
         let names = subjects.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         let is = if many { "are" } else { "is" };
         let (rule, text) = match self {
-            Self::SingleMaster => {
-                (Rule::Quorum, format!("there is a single master: its change interrupts {names}"))
-            }
+            Self::SingleMaster => (
+                AvailabilityRule::Quorum,
+                format!("there is only one master, so changing it interrupts {names}"),
+            ),
             Self::TwoMasters => (
-                Rule::Quorum,
-                format!("of two masters both are needed: the change of each interrupts {names}"),
+                AvailabilityRule::Quorum,
+                format!("with two masters the quorum needs both, so changing either interrupts {names}"),
             ),
             Self::FewMasters => {
-                let bear = if many { "bear" } else { "bears" };
+                let tolerate = if many { "tolerate" } else { "tolerates" };
                 let text = format!(
-                    "{names} {bear} no further failure while one of the masters is changed; with five masters, {}",
+                    "{names} {tolerate} no further failure while a master is being changed; with five masters, {}",
                     if many { "they would" } else { "it would" }
                 );
-                (Rule::OneMoreFailure, text)
+                (AvailabilityRule::OneMoreFailure, text)
             }
             Self::Restore => (
-                Rule::Quorum,
-                format!("a restore is laid down on all masters together: {names} {is} away meanwhile"),
-            ),
-            Self::Refounded => (
-                Rule::Quorum,
+                AvailabilityRule::Quorum,
                 format!(
-                    "{names} {is} founded from a backup: every node leaves what there is and joins, and what runs is started anew"
+                    "all masters restore the backup at the same time, so {names} {is} unavailable meanwhile"
+                ),
+            ),
+            Self::Rebootstrapped => (
+                AvailabilityRule::Quorum,
+                format!(
+                    "{names} {is} bootstrapped again from a backup: every node leaves and rejoins, and \
+                     running workloads are restarted"
                 ),
             ),
             Self::SinglePublic => (
-                Rule::PublicMinimum,
-                format!("{names} is the only public agent: nobody serves while it is changed"),
-            ),
-            Self::SingleOfGroup if many => (
-                Rule::Group,
+                AvailabilityRule::MinAvailable,
                 format!(
-                    "the groups {names} have one node each: what runs only there is away while it is changed"
+                    "{names} is the only public agent, so public traffic is interrupted while it is changed"
                 ),
             ),
-            Self::SingleOfGroup => (
-                Rule::Group,
-                format!("the group {names} has one node: what runs only there is away while it is changed"),
+            Self::SingleNodeGroup if many => (
+                AvailabilityRule::Group,
+                format!(
+                    "groups {names} have one node each, so workloads that run only there are down while \
+                     that node is changed"
+                ),
+            ),
+            Self::SingleNodeGroup => (
+                AvailabilityRule::Group,
+                format!(
+                    "group {names} has one node, so workloads that run only there are down while it is changed"
+                ),
             ),
         };
-        Notice { rule, text }
+        DisruptionWarning { rule, text }
     }
 }
 
-/// What to do so that `rule` holds.
-fn remedy(rule: Rule, away: &BTreeSet<NodeName>, removes: bool) -> String {
-    let serve = if away.len() > 1 { "serve" } else { "serves" };
-    match (rule, removes, away.is_empty()) {
-        (Rule::PublicMinimum | Rule::Agents, true, false) => format!(
-            "remove what is to go only when {} {serve}: declare it as well until then, and apply",
-            NodeList::of(away)
+/// How to avoid violating `rule`.
+fn hint_for(rule: AvailabilityRule, already_down: &BTreeSet<NodeName>, removes: bool) -> String {
+    let serve = if already_down.len() > 1 { "are available" } else { "is available" };
+    match (rule, removes, already_down.is_empty()) {
+        (AvailabilityRule::MinAvailable | AvailabilityRule::Agents, true, false) => format!(
+            "keep the old nodes in the blueprint and apply; remove them only when {} {serve}",
+            NodeList::new(already_down)
         ),
-        (Rule::PublicMinimum | Rule::Agents, true, true) => {
-            "apply the change first, with what is to go declared as well, and remove it then".to_owned()
+        (AvailabilityRule::MinAvailable | AvailabilityRule::Agents, true, true) => {
+            "apply the change first with the old nodes still in the blueprint, then remove them".to_owned()
         }
-        (Rule::Half, ..) => "change fewer of them at once".to_owned(),
-        (Rule::Batch, ..) => "change fewer at once, or raise `rollout.maxUnavailable`".to_owned(),
-        (_, _, true) => "change one after the other".to_owned(),
+        (AvailabilityRule::Half, ..) => "change fewer nodes at once".to_owned(),
+        (AvailabilityRule::Batch, ..) => {
+            "change fewer nodes at once, or raise `rollout.maxUnavailable`".to_owned()
+        }
+        (_, _, true) => "change the nodes one at a time".to_owned(),
         (_, _, false) => {
             format!(
-                "bring {} back first, or replace it with `castrum node replace`, and apply then; `castrum status` says what is wrong",
-                NodeList::of(away)
+                "bring {} back or replace it with `castrum node replace`, then apply again; `castrum \
+                 status` shows what is wrong",
+                NodeList::new(already_down)
             )
         }
     }

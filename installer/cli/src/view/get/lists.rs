@@ -7,33 +7,33 @@ use castrum_planner::desired::DesiredNode;
 use serde_json::{Value, json};
 
 use super::Filter;
-use crate::view::World;
-use crate::view::health::{self, NodeFacts};
+use crate::view::ClusterView;
+use crate::view::health::{self, NodeSummary};
 use crate::view::status::{all_checks, components_json, description, in_order, node_fields, wave};
 
-fn admitted<'a>(world: &World<'a>, filter: &Filter, now: Timestamp) -> Vec<NodeFacts<'a>> {
+fn matching<'a>(world: &ClusterView<'a>, filter: &Filter, now: Timestamp) -> Vec<NodeSummary<'a>> {
     let mut all = health::nodes(world, now);
-    all.retain(|facts| filter.admits(facts.node));
+    all.retain(|facts| filter.matches(facts.node));
     all
 }
 
-pub(super) fn nodes(world: &World<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
-    admitted(world, filter, now).iter().map(|facts| node_fields(facts, now)).collect()
+pub(super) fn nodes(world: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
+    matching(world, filter, now).iter().map(|facts| node_fields(facts, now)).collect()
 }
 
-pub(super) fn components(world: &World<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
-    let mut all = components_json(world, &admitted(world, filter, now));
-    all.retain(|item| filter.is_open() || item["nodes"]["total"] != 0);
+pub(super) fn components(world: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
+    let mut all = components_json(world, &matching(world, filter, now));
+    all.retain(|item| filter.matches_all() || item["nodes"]["total"] != 0);
     all
 }
 
-pub(super) fn checks(world: &World<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
+pub(super) fn checks(world: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
     let mut items = Vec::new();
-    for facts in admitted(world, filter, now) {
-        let (Some(status), Some(heard)) = (facts.status, facts.agent.at()) else { continue };
+    for facts in matching(world, filter, now) {
+        let (Some(status), Some(received_at)) = (facts.status, facts.agent.at()) else { continue };
         for (component, check, result) in all_checks(&facts) {
-            // The node's own clock counts up to its last word, ours from there.
-            let age_ms = status.at.since(result.since) + now.since(heard);
+            // Use the node's clock up to its last heartbeat, and the local clock from then on.
+            let age_ms = status.at.since(result.since) + now.since(received_at);
             items.push(json!({
                 "node": facts.name,
                 "component": component,
@@ -43,7 +43,7 @@ pub(super) fn checks(world: &World<'_>, filter: &Filter, now: Timestamp) -> Vec<
                 "since": result.since,
                 "age_ms": age_ms,
                 "at": result.at,
-                "seen": result.seen,
+                "output": result.output,
                 "description": description(world, component, check),
             }));
         }
@@ -51,55 +51,57 @@ pub(super) fn checks(world: &World<'_>, filter: &Filter, now: Timestamp) -> Vec<
     items
 }
 
-pub(super) fn resources(world: &World<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn resources(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let owners: BTreeMap<&ResourcePath, &DesiredNode> =
         world.desired.nodes.values().map(|node| (&node.machine, node)).collect();
     let by_node = filter.role.is_some() || filter.group.is_some();
-    let admitted = |path: &ResourcePath| match owners.get(path) {
-        Some(node) => filter.admits(node),
+    let matching = |path: &ResourcePath| match owners.get(path) {
+        Some(node) => filter.matches(node),
         None => !by_node && filter.site.as_ref().is_none_or(|site| *site == path.site),
     };
     let undeclared =
         world.observed.resources.keys().filter(|path| !world.desired.resources.contains_key(path));
     let all = world.desired.resources.keys().chain(undeclared);
-    all.filter(|path| admitted(path)).map(|path| resource(world, path)).collect()
+    all.filter(|path| matching(path)).map(|path| resource(world, path)).collect()
 }
 
-fn resource(world: &World<'_>, path: &ResourcePath) -> Value {
-    let (wanted, seen) = (world.desired.resources.get(path), world.observed.resources.get(path));
-    let hides = |blind: &castrum_model::resource::Blind| {
-        blind.site == path.site && blind.kind.is_none_or(|kind| kind == path.kind)
+fn resource(world: &ClusterView<'_>, path: &ResourcePath) -> Value {
+    let (desired, observed) = (world.desired.resources.get(path), world.observed.resources.get(path));
+    let hides = |unobserved: &castrum_model::resource::UnobservedSite| {
+        unobserved.site == path.site && unobserved.kind.is_none_or(|kind| kind == path.kind)
     };
-    let state = match (wanted, seen) {
-        (_, None) if world.observed.blind.iter().any(hides) => "not seen",
-        (_, None) => "not made",
+    let state = match (desired, observed) {
+        (_, None) if world.observed.unobserved.iter().any(hides) => "unobserved",
+        (_, None) => "not created",
         (None, Some(_)) => "surplus",
-        (Some(_), Some(seen)) if !seen.ready => "not ready",
-        (Some(wanted), Some(seen)) if seen.spec.as_ref().is_some_and(|made| *made != wanted.digest()) => {
+        (Some(_), Some(observed)) if !observed.ready => "not ready",
+        (Some(desired), Some(observed))
+            if observed.spec.as_ref().is_some_and(|digest| *digest != desired.digest()) =>
+        {
             "differs"
         }
-        _ => "as declared",
+        _ => "up to date",
     };
-    let machine = seen.and_then(|seen| seen.machine.as_ref());
+    let machine = observed.and_then(|observed| observed.machine.as_ref());
     json!({
         "path": path,
         "site": path.site,
         "kind": path.kind,
         "name": path.name,
         "state": state,
-        "id": seen.map(|seen| &seen.id),
-        "note": seen.and_then(|seen| seen.note.as_ref()),
+        "id": observed.map(|observed| &observed.id),
+        "note": observed.and_then(|observed| observed.note.as_ref()),
         "power": machine.map(|machine| machine.power),
         "address": machine.and_then(|machine| machine.public_address.or(machine.address)),
         "created_at": machine.map(|machine| machine.created_at),
     })
 }
 
-pub(super) fn waves(world: &World<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn waves(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let roles = filter.roles(world);
     let mut waves: BTreeMap<u32, Vec<&ComponentName>> = BTreeMap::new();
     for name in in_order(world) {
-        if Filter::admits_component(&roles, world, name) {
+        if Filter::matches_component(&roles, world, name) {
             waves.entry(wave(world, name)).or_default().push(name);
         }
     }
@@ -114,11 +116,11 @@ pub(super) fn waves(world: &World<'_>, filter: &Filter) -> Vec<Value> {
     items.collect()
 }
 
-pub(super) fn packages(world: &World<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn packages(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let roles = filter.roles(world);
-    let admitted =
-        world.lock.pins.components.iter().filter(|(name, _)| Filter::admits_component(&roles, world, name));
-    let items = admitted.flat_map(|(name, locked)| {
+    let matching =
+        world.lock.pins.components.iter().filter(|(name, _)| Filter::matches_component(&roles, world, name));
+    let items = matching.flat_map(|(name, locked)| {
         locked.packages.iter().map(move |package| {
             json!({
                 "component": name,
@@ -133,16 +135,16 @@ pub(super) fn packages(world: &World<'_>, filter: &Filter) -> Vec<Value> {
     items.collect()
 }
 
-pub(super) fn founders(world: &World<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn bootstrap_nodes(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let with_membership =
         world.stack.components.iter().filter(|(_, component)| component.membership.is_some());
-    let admitted = |name: &ComponentName| {
+    let matching = |name: &ComponentName| {
         let node =
             world.desired.state.bootstrap_nodes().get(name).and_then(|node| world.desired.nodes.get(node));
-        filter.is_open() || node.is_some_and(|node| filter.admits(node))
+        filter.matches_all() || node.is_some_and(|node| filter.matches(node))
     };
     with_membership
-        .filter(|(name, _)| admitted(name))
+        .filter(|(name, _)| matching(name))
         .map(
             |(name, _)| json!({ "component": name, "node": world.desired.state.bootstrap_nodes().get(name) }),
         )

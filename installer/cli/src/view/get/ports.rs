@@ -1,80 +1,80 @@
-//! Who may reach which port: computed from the stack's ports and from the zones that nodes of each role are in.
+//! Computes which sources may reach each port, from the stack's ports and the firewall zones.
 //!
-//! | zone | who is in it |
+//! | zone | members |
 //! |---|---|
 //! | `node` | the node itself; needs no rule |
 //! | `masters` | all masters |
 //! | `cluster` | all nodes |
-//! | `admin` | those who run the cluster, and the installer |
-//! | `world` | everybody |
+//! | `admin` | the cluster's operators and the CLI |
+//! | `world` | any address |
 //!
-//! What a component offers to the outside is offered to the admin zone on masters and private agents, and to
-//! everybody on public agents. Ports that a group opens by itself are open to everybody.
+//! A component's external ports are open to `admin` on masters and private agents, and to `world` on public
+//! agents. A group's `openPorts` are open to `world`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::stack::Reach;
+use castrum_config::stack::PortScope;
 use castrum_model::names::{GroupName, Role};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
 use castrum_model::resource::ResourceSpec;
 use serde_json::{Value, json};
 
 use super::Filter;
-use crate::view::World;
+use crate::view::ClusterView;
 
 /// One port of one component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Served<'a> {
+struct ListeningPort<'a> {
     port: u16,
     protocol: Protocol,
     component: &'a str,
     purpose: &'a str,
-    /// Who may reach it on nodes of each role that have it.
+    /// The zones that may reach the port, by the role of the listening node.
     zones: BTreeMap<Role, BTreeSet<&'static str>>,
 }
 
-fn zone(reach: Reach, role: Role) -> &'static str {
-    match (reach, role) {
-        (Reach::Node, _) => "node",
-        (Reach::Masters, _) => "masters",
-        (Reach::Cluster, _) => "cluster",
-        (Reach::Outside, Role::PublicAgent) => "world",
-        (Reach::Outside, Role::Master | Role::Agent) => "admin",
+fn zone(scope: PortScope, role: Role) -> &'static str {
+    match (scope, role) {
+        (PortScope::Node, _) => "node",
+        (PortScope::Masters, _) => "masters",
+        (PortScope::Cluster, _) => "cluster",
+        (PortScope::Outside, Role::PublicAgent) => "anywhere",
+        (PortScope::Outside, Role::Master | Role::Agent) => "admin",
     }
 }
 
-/// Every port that nodes serve: those of the stack, the agent's and that of SSH.
-fn served<'a>(world: &World<'a>) -> Vec<Served<'a>> {
+/// Returns every port that nodes listen on: the stack's ports, the agent's port and SSH.
+fn served<'a>(world: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     let everywhere = |zones: &dyn Fn(Role) -> BTreeSet<&'static str>| {
         Role::ALL.into_iter().map(|role| (role, zones(role))).collect()
     };
     let agent = |role| {
         if role == Role::Master { BTreeSet::from(["admin", "cluster"]) } else { BTreeSet::from(["cluster"]) }
     };
-    // Private agents have no address outside in a cloud, and are reached through masters.
+    // In a cloud, private agents have no public address and are reached through masters.
     let login = |role| {
         if role == Role::Agent { BTreeSet::from(["admin", "masters"]) } else { BTreeSet::from(["admin"]) }
     };
     let mut all = vec![
-        Served {
+        ListeningPort {
             port: 22,
             protocol: Protocol::Tcp,
             component: "ssh",
-            purpose: "the installer, and people who look at a node",
+            purpose: "the CLI and operator logins",
             zones: everywhere(&login),
         },
-        Served {
+        ListeningPort {
             port: AGENT_PORT,
             protocol: Protocol::Tcp,
             component: "castrum-agent",
-            purpose: "manifests, status and the depot, with mutual TLS",
+            purpose: "manifests, status and the artifact store, with mutual TLS",
             zones: everywhere(&agent),
         },
     ];
     for (name, component) in &world.stack.components {
         for port in &component.ports {
             let zones = component.roles.iter().map(|role| (*role, BTreeSet::from([zone(port.from, *role)])));
-            all.push(Served {
+            all.push(ListeningPort {
                 port: port.number,
                 protocol: port.protocol,
                 component: name.as_str(),
@@ -88,7 +88,7 @@ fn served<'a>(world: &World<'a>) -> Vec<Served<'a>> {
 }
 
 /// The zones that may reach each port, by role.
-pub(super) fn matrix(world: &World<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn matrix(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let roles = filter.roles(world);
     let shown =
         served(world).into_iter().filter(|served| served.zones.keys().any(|role| roles.contains(role)));
@@ -107,8 +107,8 @@ pub(super) fn matrix(world: &World<'_>, filter: &Filter) -> Vec<Value> {
     items.collect()
 }
 
-/// One rule for each group, port and zone; what only the node itself reaches needs none.
-pub(super) fn firewall(world: &World<'_>, filter: &Filter) -> Vec<Value> {
+/// Returns one rule per group, port and zone. Node-local ports need no rule.
+pub(super) fn firewall(world: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let served = served(world);
     let mut items = Vec::new();
     for (group, (role, extra)) in groups(world, filter) {
@@ -129,21 +129,21 @@ pub(super) fn firewall(world: &World<'_>, filter: &Filter) -> Vec<Value> {
                     && one
                         .zones
                         .get(&role)
-                        .is_some_and(|zones| zones.contains("world") || zones.contains("admin"))
+                        .is_some_and(|zones| zones.contains("anywhere") || zones.contains("admin"))
             });
             if !known {
                 let purpose = "opened by the blueprint";
-                items.push(rule(port.number, port.protocol, "world", "group", purpose));
+                items.push(rule(port.number, port.protocol, "anywhere", "group", purpose));
             }
         }
     }
     items
 }
 
-/// The groups of admitted nodes, with the ports of theirs that are reachable from outside.
-fn groups<'a>(world: &World<'a>, filter: &Filter) -> BTreeMap<&'a GroupName, (Role, BTreeSet<Port>)> {
+/// Returns the groups of the matching nodes, with their role and external ports.
+fn groups<'a>(world: &ClusterView<'a>, filter: &Filter) -> BTreeMap<&'a GroupName, (Role, BTreeSet<Port>)> {
     let mut groups: BTreeMap<&GroupName, (Role, BTreeSet<Port>)> = BTreeMap::new();
-    for node in world.desired.nodes.values().filter(|node| filter.admits(node)) {
+    for node in world.desired.nodes.values().filter(|node| filter.matches(node)) {
         let group = groups.entry(&node.group).or_insert_with(|| (node.role, BTreeSet::new()));
         if let Some(ResourceSpec::Machine(spec)) = world.desired.resources.get(&node.machine) {
             group.1.extend(spec.open_ports.iter().copied());

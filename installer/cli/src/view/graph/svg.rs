@@ -20,22 +20,19 @@ const STYLE: &str = "\
 @media (prefers-color-scheme:dark){.bg{fill:#0d1117}text{fill:#e6edf3}.dim{fill:#8b949e}.edge{stroke:#6e7681}.tip{fill:#6e7681}\
 .resource{fill:#0c2d6b}.machines{fill:#3c1e70}.nodes{fill:#4b2900}.component{fill:#033a16}}";
 
-/// Where a box stands.
+/// The position and width of a box.
 #[derive(Debug, Clone, Copy, Default)]
-struct Place {
+struct BoxPosition {
     x: u64,
     y: u64,
     width: u64,
 }
 
 pub(super) fn draw(graph: &Graph, name: &str) -> String {
-    let (places, width, height) = layout(graph);
-    let title = format!("{name}: what depends on what");
-    let desc = format!(
-        "{} things in {} layers; an arrow points to what is needed first",
-        places.len(),
-        graph.layers().len()
-    );
+    let (positions, width, height) = layout(graph);
+    let title = format!("{name}: dependency graph");
+    let desc =
+        format!("{} items in {} layers; arrows point to dependencies", positions.len(), graph.layers().len());
     let mut out = String::new();
     let _ = writeln!(
         out,
@@ -49,16 +46,16 @@ pub(super) fn draw(graph: &Graph, name: &str) -> String {
         xml(&title),
     );
     for (from, to) in &graph.edges {
-        edge(&mut out, places[*from], places[*to]);
+        edge(&mut out, positions[*from], positions[*to]);
     }
-    for (vertex, place) in graph.vertices.iter().zip(&places) {
-        boxed(&mut out, vertex, *place);
+    for (vertex, position) in graph.vertices.iter().zip(&positions) {
+        boxed(&mut out, vertex, *position);
     }
     out.push_str("</svg>\n");
     out
 }
 
-fn edge(out: &mut String, from: Place, to: Place) {
+fn edge(out: &mut String, from: BoxPosition, to: BoxPosition) {
     let (x1, y1) = (from.x + from.width / 2, from.y);
     let (x2, y2) = (to.x + to.width / 2, to.y + BOX_HEIGHT);
     let bend = y1.saturating_sub(y2) / 2;
@@ -69,8 +66,8 @@ fn edge(out: &mut String, from: Place, to: Place) {
     );
 }
 
-fn boxed(out: &mut String, vertex: &Vertex, place: Place) {
-    let Place { x, y, width } = place;
+fn boxed(out: &mut String, vertex: &Vertex, position: BoxPosition) {
+    let BoxPosition { x, y, width } = position;
     let radius = if vertex.kind == "component" { 10 } else { 2 };
     let middle = x + width / 2;
     let (label, detail) = (xml(&vertex.label), xml(&vertex.detail));
@@ -93,8 +90,8 @@ fn box_width(vertex: &Vertex) -> u64 {
     (letters as u64 * 7 + 18).max(70)
 }
 
-/// Rows from the first layer down; in a row, boxes stand in the order of the middle of what they depend on.
-fn layout(graph: &Graph) -> (Vec<Place>, u64, u64) {
+/// Lays out one row per layer. Within a row, boxes are sorted by the mean x position of their dependencies.
+fn layout(graph: &Graph) -> (Vec<BoxPosition>, u64, u64) {
     let layers = graph.layers();
     let row_width = |row: &[usize]| {
         let boxes: u64 = row.iter().map(|at| box_width(&graph.vertices[*at])).sum();
@@ -102,7 +99,7 @@ fn layout(graph: &Graph) -> (Vec<Place>, u64, u64) {
     };
     let title = 12 * MARGIN;
     let width = layers.values().map(|row| row_width(row)).max().unwrap_or(0).max(title) + 2 * MARGIN;
-    let mut places = vec![Place::default(); graph.vertices.len()];
+    let mut positions = vec![BoxPosition::default(); graph.vertices.len()];
     let mut needs: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (from, to) in &graph.edges {
         needs.entry(*from).or_default().push(*to);
@@ -111,15 +108,15 @@ fn layout(graph: &Graph) -> (Vec<Place>, u64, u64) {
         let mut row = row.clone();
         row.sort_by_key(|at| {
             let under = needs.get(at).map_or(&[][..], Vec::as_slice);
-            let sum: u64 = under.iter().map(|to| places[*to].x + places[*to].width / 2).sum();
+            let sum: u64 = under.iter().map(|to| positions[*to].x + positions[*to].width / 2).sum();
             (sum / (under.len() as u64).max(1), *at)
         });
         let mut x = (width - row_width(&row)) / 2;
         for vertex in row {
             let width = box_width(&graph.vertices[vertex]);
-            places[vertex] = Place { x, y: TOP + ROW * at as u64, width };
+            positions[vertex] = BoxPosition { x, y: TOP + ROW * at as u64, width };
             x += width + GAP;
         }
     }
-    (places, width, TOP + ROW * layers.len() as u64)
+    (positions, width, TOP + ROW * layers.len() as u64)
 }

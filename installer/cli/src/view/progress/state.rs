@@ -6,11 +6,11 @@ use std::fmt::Write as _;
 use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::Phase;
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{Blocked, StepId, StepReason, Subject};
 
 use crate::view::Opts;
-use crate::view::blocked::{gathered, wait_lines};
+use crate::view::blocked::{group_waits, wait_lines};
 use crate::view::style::{Tone, bytes, counted, duration};
 
 /// How many waits and transfers are shown at once.
@@ -27,18 +27,19 @@ pub(super) struct State {
     steps: BTreeMap<StepId, (Timestamp, StepReason)>,
     transfers: BTreeMap<StepId, Transfer>,
     machines: BTreeSet<NodeName>,
-    heard: BTreeSet<NodeName>,
+    reachable: BTreeSet<NodeName>,
     phases: BTreeMap<NodeName, BTreeMap<ComponentName, Phase>>,
     by_phase: BTreeMap<Phase, usize>,
     blocked: Vec<Blocked>,
-    debt: usize,
-    /// Steps that failed and are tried again: since when, or when that was last told.
+    failures: usize,
+    /// The steps that are being retried, with the time of the first failure or of the last printed one.
     retried: BTreeMap<StepId, Timestamp>,
-    tell_failure: bool,
+    print_failure: bool,
 }
 
-/// What is tried again is told when it has not worked for so long: a machine that still boots refuses a few times.
-const PATIENCE_MS: u64 = 15_000;
+/// A retried failure is printed only after this long, because a booting machine refuses the first few
+/// connections.
+const RETRY_QUIET_MS: u64 = 15_000;
 
 #[derive(Debug)]
 struct Transfer {
@@ -60,46 +61,46 @@ impl State {
         self.running
     }
 
-    pub(super) fn at(&mut self, now: Timestamp) {
+    pub(super) fn advance_to(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
 
-    pub(super) fn take(&mut self, event: &Event) {
+    pub(super) fn record(&mut self, event: &Event) {
         if self.started == Timestamp(0) {
             self.started = event.at;
         }
-        self.at(event.at);
-        match &event.what {
-            What::RunStarted { verb, .. } => {
+        self.advance_to(event.at);
+        match &event.kind {
+            EventKind::RunStarted { command: verb, .. } => {
                 (self.verb, self.started, self.running) = (clean(verb), event.at, true);
             }
-            What::StepStarted { id, reason } => {
+            EventKind::StepStarted { id, reason } => {
                 self.steps.insert(id.clone(), (event.at, reason.clone()));
             }
-            What::StepProgress { id, done, total } => self.progress(id, *done, *total, event.at),
-            What::StepDone { id, .. } => self.step_done(id),
-            What::StepFailed { id, retry_at, .. } => {
+            EventKind::StepProgress { id, done, total } => self.progress(id, *done, *total, event.at),
+            EventKind::StepDone { id, .. } => self.step_done(id),
+            EventKind::StepFailed { id, retry_at, .. } => {
                 self.failed(id, retry_at.is_some(), event.at);
                 self.steps.remove(id);
                 self.transfers.remove(id);
             }
-            What::NodeHeard { node } => {
-                self.heard.insert(node.clone());
+            EventKind::NodeReachable { node } => {
+                self.reachable.insert(node.clone());
             }
-            What::ComponentPhase { node, component, phase, .. } => self.phase(node, component, *phase),
-            What::Waiting { blocked } => self.blocked.clone_from(blocked),
-            What::SetAside { .. } => self.debt += 1,
-            What::RunFinished { .. } => self.running = false,
+            EventKind::ComponentPhase { node, component, phase, .. } => self.phase(node, component, *phase),
+            EventKind::Waiting { blocked } => self.blocked.clone_from(blocked),
+            EventKind::MarkedFailed { .. } => self.failures += 1,
+            EventKind::RunFinished { .. } => self.running = false,
             _ => {}
         }
-        self.forget_stale(&event.what);
+        self.forget_stale(&event.kind);
     }
 
-    /// What a new event proves to be over is not shown as awaited until the next heartbeat.
-    fn forget_stale(&mut self, what: &What) {
-        match what {
-            What::NodeHeard { node } => self.blocked.retain(|one| one.node.as_ref() != Some(node)),
-            What::ComponentPhase { node, component, phase: Phase::Healthy, .. } => {
+    /// Drops the waits that an event shows to be over, instead of displaying them until the next heartbeat.
+    fn forget_stale(&mut self, kind: &EventKind) {
+        match kind {
+            EventKind::NodeReachable { node } => self.blocked.retain(|one| one.node.as_ref() != Some(node)),
+            EventKind::ComponentPhase { node, component, phase: Phase::Healthy, .. } => {
                 let subject = Subject::Component { component: component.clone(), node: node.clone() };
                 self.blocked.retain(|one| one.subject != subject);
             }
@@ -107,17 +108,17 @@ impl State {
         }
     }
 
-    fn failed(&mut self, id: &StepId, again: bool, at: Timestamp) {
+    fn failed(&mut self, id: &StepId, will_retry: bool, at: Timestamp) {
         let since = self.retried.entry(id.clone()).or_insert(at);
-        self.tell_failure = !again || at.since(*since) >= PATIENCE_MS;
-        if self.tell_failure {
+        self.print_failure = !will_retry || at.since(*since) >= RETRY_QUIET_MS;
+        if self.print_failure {
             *since = at;
         }
     }
 
-    /// Whether the failure that was just taken in has a line of its own.
-    pub(super) fn tells_failure(&self) -> bool {
-        self.tell_failure
+    /// Whether the most recently recorded failure should be printed.
+    pub(super) fn should_print_failure(&self) -> bool {
+        self.print_failure
     }
 
     fn step_done(&mut self, id: &StepId) {
@@ -136,14 +137,14 @@ impl State {
     }
 
     fn phase(&mut self, node: &NodeName, component: &ComponentName, phase: Phase) {
-        let known = self.phases.entry(node.clone()).or_default().insert(component.clone(), phase);
-        if let Some(count) = known.and_then(|known| self.by_phase.get_mut(&known)) {
+        let previous = self.phases.entry(node.clone()).or_default().insert(component.clone(), phase);
+        if let Some(count) = previous.and_then(|previous| self.by_phase.get_mut(&previous)) {
             *count = count.saturating_sub(1);
         }
         *self.by_phase.entry(phase).or_default() += 1;
     }
 
-    /// How far it is, in a line.
+    /// Returns a one-line progress summary.
     fn summary(&self) -> String {
         let verb = if self.verb.is_empty() { "run" } else { &self.verb };
         let mut parts = vec![format!("{verb} {}", duration(self.now.since(self.started)))];
@@ -151,30 +152,30 @@ impl State {
             parts.push(counted(self.machines.len(), "machine"));
         }
         match self.nodes {
-            0 => parts.push(format!("{} heard", counted(self.heard.len(), "node"))),
-            nodes => parts.push(format!("{}/{nodes} heard", self.heard.len())),
+            0 => parts.push(format!("{} reachable", counted(self.reachable.len(), "node"))),
+            nodes => parts.push(format!("{}/{nodes} reachable", self.reachable.len())),
         }
         for (phase, count) in self.by_phase.iter().rev().filter(|(_, count)| **count > 0) {
             parts.push(format!("{count} {phase}"));
         }
-        for (count, word) in [(self.steps.len(), "under way"), (self.debt, "set aside")] {
+        for (count, word) in [(self.steps.len(), "in progress"), (self.failures, "failed")] {
             if count > 0 {
                 parts.push(format!("{count} {word}"));
             }
         }
         if !self.retried.is_empty() {
-            parts.push(format!("{} tried again", self.retried.len()));
+            parts.push(format!("{} retrying", self.retried.len()));
         }
         parts.join(" | ")
     }
 
-    /// What is redrawn: how far it is, transfers, what waits longest, what has been under way longest.
+    /// Returns the status lines: the summary, transfers, the longest waits and the longest-running step.
     pub(super) fn status_lines(&self, width: usize) -> Vec<(Tone, String)> {
         let mut lines = vec![(Tone::Bold, self.summary())];
         let transfers = self.transfers.iter().take(TRANSFERS);
         lines.extend(transfers.map(|(id, transfer)| (Tone::Change, transfer.line(id, width, self.now))));
-        let waits = gathered(&self.blocked, 4);
-        for wait in waits.iter().filter(|wait| !wait.by_debt).take(WAITS) {
+        let waits = group_waits(&self.blocked, 4);
+        for wait in waits.iter().filter(|wait| !wait.stalled).take(WAITS) {
             lines.push((Tone::Warn, format!(". {}", wait.sentence(self.now))));
         }
         let steps = self.steps.iter().filter(|(id, _)| !self.transfers.contains_key(*id));
@@ -185,7 +186,7 @@ impl State {
         lines
     }
 
-    /// A sign of life in a log.
+    /// Returns the periodic status for non-terminal output.
     pub(super) fn heartbeat(&self, opts: &Opts) -> String {
         let mut text = crate::view::style::Text::default();
         let elapsed = format!("+{}", duration(self.now.since(self.started)));
@@ -200,7 +201,7 @@ impl State {
 }
 
 impl Transfer {
-    /// `fill masters-1 [####......] 42%, 88 MiB of 210 MiB, 12 MiB/s, 10s left`.
+    /// Formats `STEP [####......] 42%, 88 MiB of 210 MiB, 12 MiB/s, 10s left`.
     fn line(&self, id: &StepId, width: usize, now: Timestamp) -> String {
         let cells = if width >= 90 { 20 } else { 10 };
         let full = u128::from(self.done) * u128::from(cells as u64) / u128::from(self.total.max(1));

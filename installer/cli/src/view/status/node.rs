@@ -3,19 +3,19 @@
 use castrum_engine::text::clean;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::{CheckResult, Phase, UNIT_CHECK, Verdict};
-use castrum_planner::plan::{Blocked, Debt};
+use castrum_planner::plan::{Blocked, PlanFailure};
 use serde_json::{Value, json};
 
-use super::{generation, left, node_fields};
-use crate::view::blocked::{debt_lines, wait_lines};
-use crate::view::health::{NodeFacts, node};
+use super::{generation, node_fields, remaining_validity};
+use crate::view::blocked::{failure_lines, wait_lines};
+use crate::view::health::{NodeSummary, node};
 use crate::view::logs::log_sections;
 use crate::view::style::{Text, Tone, age, counted, paint, safe, wrap};
 use crate::view::table::{Table, cell, toned};
-use crate::view::{FORMAT_VERSION, Opts, World};
+use crate::view::{ClusterView, FORMAT_VERSION, Opts};
 
-/// Everything about one node, for people; `None` if it is not declared.
-pub fn node_text(world: &World<'_>, name: &NodeName, opts: &Opts) -> Option<String> {
+/// Renders the details of one node as text. Returns `None` if the node is not declared.
+pub fn node_text(world: &ClusterView<'_>, name: &NodeName, opts: &Opts) -> Option<String> {
     let facts = node(world, name, opts.now)?;
     let mut text = Text::default();
     let (tone, health) =
@@ -24,7 +24,7 @@ pub fn node_text(world: &World<'_>, name: &NodeName, opts: &Opts) -> Option<Stri
         "Node {name}: {}, {} of {} components healthy",
         paint(opts.color, tone, health),
         facts.healthy,
-        facts.carried.len()
+        facts.components.len()
     ));
     for (key, value) in head(&facts, opts) {
         if !value.is_empty() {
@@ -35,10 +35,10 @@ pub fn node_text(world: &World<'_>, name: &NodeName, opts: &Opts) -> Option<Stri
     text.0.push_str(&components(&facts, opts));
     text.heading(opts.color, "Checks");
     text.0.push_str(&checks(world, &facts, opts));
-    let (debt, waits) = concerning(world, name);
-    if !debt.is_empty() {
-        text.heading(opts.color, "Set aside");
-        debt_lines(&mut text, &debt, 20, opts);
+    let (failures, waits) = failures_and_waits(world, name);
+    if !failures.is_empty() {
+        text.heading(opts.color, "Marked as failed");
+        failure_lines(&mut text, &failures, 20, opts);
     }
     if !waits.is_empty() {
         text.heading(opts.color, "Waiting");
@@ -48,18 +48,19 @@ pub fn node_text(world: &World<'_>, name: &NodeName, opts: &Opts) -> Option<Stri
     Some(text.0)
 }
 
-fn concerning(world: &World<'_>, name: &NodeName) -> (Vec<Debt>, Vec<Blocked>) {
-    let debt = world.plan.debt.iter().filter(|debt| debt.subject.node().as_ref() == Some(name));
+fn failures_and_waits(world: &ClusterView<'_>, name: &NodeName) -> (Vec<PlanFailure>, Vec<Blocked>) {
+    let failures =
+        world.plan.failures.iter().filter(|failures| failures.subject.node().as_ref() == Some(name));
     let waits = world.plan.blocked.iter().filter(|blocked| blocked.node.as_ref() == Some(name));
-    (debt.cloned().collect(), waits.cloned().collect())
+    (failures.cloned().collect(), waits.cloned().collect())
 }
 
-fn head(facts: &NodeFacts<'_>, opts: &Opts) -> Vec<(&'static str, String)> {
+fn head(facts: &NodeSummary<'_>, opts: &Opts) -> Vec<(&'static str, String)> {
     let when = |at| age(at, opts.now).map_or(String::new(), |age| format!(", {age} ago"));
     let machine = match facts.machine {
         Some(machine) => {
             format!(
-                "{} ({}), made{}",
+                "{} ({}), created{}",
                 facts.power,
                 facts.node.machine,
                 when(machine.created_at).trim_start_matches(',')
@@ -79,22 +80,22 @@ fn head(facts: &NodeFacts<'_>, opts: &Opts) -> Vec<(&'static str, String)> {
         ("workload", availability(facts, opts)),
         ("generation", generation(facts)),
         ("certificates", certificates(facts, opts.now)),
-        ("depot", blobs),
+        ("artifacts", blobs),
         ("labels", labels.collect::<Vec<_>>().join(", ")),
         ("problem", facts.problem.as_ref().map_or(String::new(), |problem| problem.text.clone())),
     ]
 }
 
-fn certificates(facts: &NodeFacts<'_>, now: Timestamp) -> String {
-    let said = facts
+fn certificates(facts: &NodeSummary<'_>, now: Timestamp) -> String {
+    let entries = facts
         .certificates
         .iter()
-        .map(|(what, validity)| format!("{} {}", what.as_str(), left(*validity, now)));
-    said.collect::<Vec<_>>().join(", ")
+        .map(|(usage, validity)| format!("{} {}", usage.as_str(), remaining_validity(*validity, now)));
+    entries.collect::<Vec<_>>().join(", ")
 }
 
-/// Whether it takes workload, since when, and why not.
-fn availability(facts: &NodeFacts<'_>, opts: &Opts) -> String {
+/// Describes the node's cordon or drain state, with its age and reason.
+fn availability(facts: &NodeSummary<'_>, opts: &Opts) -> String {
     let Some(text) = facts.availability_text() else { return String::new() };
     let Some(pinned) = facts.pinned else { return text };
     let since = age(pinned.since, opts.now).map_or(String::new(), |age| format!(" since {age}"));
@@ -102,11 +103,17 @@ fn availability(facts: &NodeFacts<'_>, opts: &Opts) -> String {
     format!("{text}{since}{reason}")
 }
 
-fn components(facts: &NodeFacts<'_>, opts: &Opts) -> String {
+fn components(facts: &NodeSummary<'_>, opts: &Opts) -> String {
     let mut table = Table::new(&["COMPONENT", "PHASE", "SINCE", "RESTARTS", "NOTE"]);
     for name in all_components(facts) {
         let Some(status) = facts.component(name) else {
-            table.row([cell(name.as_str()), toned(Tone::Dim, "not there yet"), cell(""), cell(""), cell("")]);
+            table.row([
+                cell(name.as_str()),
+                toned(Tone::Dim, "not installed yet"),
+                cell(""),
+                cell(""),
+                cell(""),
+            ]);
             continue;
         };
         let tone = match status.phase {
@@ -122,24 +129,25 @@ fn components(facts: &NodeFacts<'_>, opts: &Opts) -> String {
             cell(status.note.as_deref().unwrap_or_default()),
         ]);
     }
-    if table.is_empty() { "  it carries none\n".to_owned() } else { table.render(opts) }
+    if table.is_empty() { "  the node runs no components\n".to_owned() } else { table.render(opts) }
 }
 
-/// Those that it shall carry, in boot order, and those that it holds beside.
-fn all_components<'a>(facts: &'a NodeFacts<'_>) -> Vec<&'a ComponentName> {
-    let held = facts.status.into_iter().flat_map(|status| status.components.keys());
-    facts.carried.iter().chain(held.filter(|name| !facts.carried.contains(name))).collect()
+/// Returns the node's desired components in boot order, followed by any others that it reports.
+fn all_components<'a>(facts: &'a NodeSummary<'_>) -> Vec<&'a ComponentName> {
+    let reported = facts.status.into_iter().flat_map(|status| status.components.keys());
+    facts.components.iter().chain(reported.filter(|name| !facts.components.contains(name))).collect()
 }
 
-/// Nodes tell time by their own clocks: ages are counted to the moment of the node's last word, and on from there.
-fn since(at: Timestamp, facts: &NodeFacts<'_>, opts: &Opts) -> String {
-    let (Some(status), Some(heard)) = (facts.status, facts.agent.at()) else { return String::new() };
-    let ms = status.at.since(at) + opts.now.since(heard);
+/// Formats the age of a timestamp from the node's clock. It uses that clock up to the last heartbeat, and the
+/// local clock from then on.
+fn since(at: Timestamp, facts: &NodeSummary<'_>, opts: &Opts) -> String {
+    let (Some(status), Some(received_at)) = (facts.status, facts.agent.at()) else { return String::new() };
+    let ms = status.at.since(at) + opts.now.since(received_at);
     age(opts.now, opts.now.plus(ms)).unwrap_or_default()
 }
 
-fn checks(world: &World<'_>, facts: &NodeFacts<'_>, opts: &Opts) -> String {
-    let mut table = Table::new(&["CHECK", "VERDICT", "SINCE", "RUN", "SEEN", "WHAT HOLDS"]);
+fn checks(world: &ClusterView<'_>, facts: &NodeSummary<'_>, opts: &Opts) -> String {
+    let mut table = Table::new(&["CHECK", "VERDICT", "SINCE", "LAST RUN", "OUTPUT", "DESCRIPTION"]);
     for (component, check, result) in all_checks(facts) {
         let tone = match result.verdict {
             Verdict::Ok => Tone::Good,
@@ -151,7 +159,7 @@ fn checks(world: &World<'_>, facts: &NodeFacts<'_>, opts: &Opts) -> String {
             toned(tone, result.verdict.as_str()),
             cell(since(result.since, facts, opts)),
             cell(since(result.at, facts, opts)),
-            cell(&result.seen),
+            cell(&result.output),
             cell(description(world, component, check)),
         ]);
     }
@@ -159,7 +167,7 @@ fn checks(world: &World<'_>, facts: &NodeFacts<'_>, opts: &Opts) -> String {
 }
 
 pub(crate) fn all_checks<'a>(
-    facts: &'a NodeFacts<'_>,
+    facts: &'a NodeSummary<'_>,
 ) -> impl Iterator<Item = (&'a ComponentName, &'a String, &'a CheckResult)> {
     let components = facts.status.into_iter().flat_map(|status| &status.components);
     components.flat_map(|(name, component)| {
@@ -167,8 +175,8 @@ pub(crate) fn all_checks<'a>(
     })
 }
 
-/// What holds when a check is ok, in the stack's words.
-pub(crate) fn description<'a>(world: &World<'a>, component: &ComponentName, check: &str) -> &'a str {
+/// Returns a check's description from the stack.
+pub(crate) fn description<'a>(world: &ClusterView<'a>, component: &ComponentName, check: &str) -> &'a str {
     if check == UNIT_CHECK {
         return "Its unit is active.";
     }
@@ -177,10 +185,10 @@ pub(crate) fn description<'a>(world: &World<'a>, component: &ComponentName, chec
     found.map_or("", |template| template.description.as_str())
 }
 
-/// Everything about one node, as data; `None` if it is not declared.
-pub fn node_json(world: &World<'_>, name: &NodeName, now: Timestamp) -> Option<Value> {
+/// Returns the details of one node as JSON, or `None` if the node is not declared.
+pub fn node_json(world: &ClusterView<'_>, name: &NodeName, now: Timestamp) -> Option<Value> {
     let facts = node(world, name, now)?;
-    let (debt, waits) = concerning(world, name);
+    let (failures, waits) = failures_and_waits(world, name);
     let mut value = node_fields(&facts, now);
     let fields = value.as_object_mut()?;
     fields.insert("format_version".to_owned(), json!(FORMAT_VERSION));
@@ -188,7 +196,7 @@ pub fn node_json(world: &World<'_>, name: &NodeName, now: Timestamp) -> Option<V
     fields.insert("labels".to_owned(), json!(facts.node.labels));
     fields.insert("resource".to_owned(), json!(world.observed.resources.get(&facts.node.machine)));
     fields.insert("status".to_owned(), json!(facts.status));
-    fields.insert("debt".to_owned(), json!(debt));
+    fields.insert("failures".to_owned(), json!(failures));
     fields.insert("waits".to_owned(), json!(waits));
     Some(safe(value))
 }

@@ -4,45 +4,48 @@ use std::sync::Arc;
 
 use castrum_model::names::Timestamp;
 
-use super::fixtures::{NOW, blank, component, failing, node, settle, small};
-use crate::view::condition::{Gate, GateError};
+use super::fixtures::{NOW, blank, component, failing, make_healthy, node, small};
+use crate::view::condition::{WaitCondition, WaitConditionError};
 
-fn gate(text: &str) -> Gate {
+fn condition(text: &str) -> WaitCondition {
     text.parse().unwrap()
 }
 
 #[test]
-fn gates_read_back() {
+fn conditions_round_trip_and_invalid_ones_are_rejected() {
     for text in
         ["healthy", "quorum", "node/agents-1", "node/agents-1/healthy", "component/etcd", "role/public-agent"]
     {
-        assert_eq!(gate(text).to_string(), text);
+        assert_eq!(condition(text).to_string(), text);
     }
     for text in
         ["", "health", "node", "node/", "node/A", "node/a-1/dead", "component/a/b", "role/king", "healthy/"]
     {
-        assert!(text.parse::<Gate>().is_err(), "{text}");
+        assert!(text.parse::<WaitCondition>().is_err(), "{text}");
     }
 }
 
 #[test]
-fn a_gate_that_could_never_open_is_refused() {
+fn condition_on_an_undeclared_object_is_rejected() {
     let case = small();
-    for good in ["healthy", "quorum", "node/agents-1", "component/edge", "role/agent"] {
-        assert_eq!(gate(good).check(&case.desired), Ok(()));
+    for valid in ["healthy", "quorum", "node/agents-1", "component/edge", "role/agent"] {
+        assert_eq!(condition(valid).check(&case.desired), Ok(()));
     }
     for bad in ["node/agents-3", "node/agents-3/healthy", "component/etcd"] {
-        assert!(matches!(gate(bad).check(&case.desired), Err(GateError::Absent { .. })), "{bad}");
+        assert!(
+            matches!(condition(bad).check(&case.desired), Err(WaitConditionError::Absent { .. })),
+            "{bad}"
+        );
     }
     let only_masters = blank(&[("masters", "master", 1)]);
-    let error = gate("role/agent").check(&only_masters.desired).unwrap_err();
+    let error = condition("role/agent").check(&only_masters.desired).unwrap_err();
     assert_eq!(error.to_string(), "this cluster has no node of role `agent`; it has master");
 }
 
 #[test]
-fn gates_open_and_say_what_is_missing() {
+fn unmet_conditions_report_the_pending_nodes() {
     let case = small();
-    let look = |text: &str| gate(text).evaluate(&case.desired, &case.observed, NOW);
+    let evaluate = |text: &str| condition(text).evaluate(&case.desired, &case.observed, NOW);
     for open in [
         "quorum",
         "node/masters-1",
@@ -51,7 +54,7 @@ fn gates_open_and_say_what_is_missing() {
         "component/store",
         "role/master",
     ] {
-        assert!(look(open).open, "{open}: {:?}", look(open));
+        assert!(evaluate(open).met, "{open}: {:?}", evaluate(open));
     }
     for closed in [
         "healthy",
@@ -61,12 +64,12 @@ fn gates_open_and_say_what_is_missing() {
         "component/swarm",
         "role/agent",
     ] {
-        assert!(!look(closed).open, "{closed}");
+        assert!(!evaluate(closed).met, "{closed}");
     }
-    let healthy = look("healthy");
-    assert_eq!(healthy.awaited, "every node to be healthy; 4 of 6 are, and not agents-2, public-1");
-    assert_eq!(healthy.last_seen, "agents-2 was last heard 1m 40s ago");
-    let edge = look("component/edge");
+    let healthy = evaluate("healthy");
+    assert_eq!(healthy.awaited, "every node to be healthy; 4 of 6 ready, pending: agents-2, public-1");
+    assert_eq!(healthy.last_seen, "agents-2 last reported 1m 40s ago");
+    let edge = evaluate("component/edge");
     assert_eq!(edge.last_seen, "edge on public-1 is failing: check answers is critical: connection refused");
 }
 
@@ -75,18 +78,18 @@ fn quorum_is_a_majority() {
     let mut case = small();
     for (count, open) in [(1, true), (2, false)] {
         let known = case.observed.nodes.get_mut(&node(&format!("masters-{count}"))).unwrap();
-        let status = Arc::make_mut(&mut known.heard.as_mut().unwrap().status);
+        let status = Arc::make_mut(&mut known.heartbeat.as_mut().unwrap().status);
         status.components.insert(component("store"), failing("no leader"));
-        let awaited = Gate::Quorum.evaluate(&case.desired, &case.observed, NOW);
-        assert_eq!(awaited.open, open, "{awaited:?}");
+        let awaited = WaitCondition::Quorum.evaluate(&case.desired, &case.observed, NOW);
+        assert_eq!(awaited.met, open, "{awaited:?}");
     }
 }
 
 #[test]
-fn an_old_word_opens_nothing() {
+fn stale_heartbeats_do_not_satisfy_conditions() {
     let mut case = small();
-    settle(&mut case);
+    make_healthy(&mut case);
     let late = Timestamp(NOW.0 + 3_600_000);
-    assert!(!Gate::Healthy.evaluate(&case.desired, &case.observed, late).open);
-    assert!(!Gate::Quorum.evaluate(&case.desired, &case.observed, late).open);
+    assert!(!WaitCondition::Healthy.evaluate(&case.desired, &case.observed, late).met);
+    assert!(!WaitCondition::Quorum.evaluate(&case.desired, &case.observed, late).met);
 }

@@ -10,18 +10,18 @@ use castrum_config::stack::Stack;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Timestamp};
 use castrum_model::package::LockedPackage;
-use castrum_model::resource::{Abilities, Blind, MachineSeen, PowerState, ResourceSeen};
+use castrum_model::resource::{Capabilities, ObservedMachine, ObservedResource, PowerState, UnobservedSite};
 use castrum_model::status::{CertificateUse, CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 use castrum_model::trust::Validity;
-use castrum_model::wire::Published;
+use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::lock::{Lock, StateChange};
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Area, Blocked, Debt, FailureReason, Plan, Subject, WaitReason};
+use castrum_planner::plan::{Blocked, FailureArea, FailureReason, Plan, PlanFailure, Subject, WaitReason};
 
-use crate::view::{Opts, World};
+use crate::view::{ClusterView, Opts};
 
-/// A moment: 2026-01-02 03:04:05 UTC.
+/// The base time of the fixtures: 2026-01-02 03:04:05 UTC.
 pub(super) const T: u64 = 1_767_323_045_000;
 pub(super) const NOW: Timestamp = Timestamp(T + 600_000);
 
@@ -45,7 +45,7 @@ description: A stack for tests.
 components:
   store:
     category: cluster-management
-    description: Keeps what all share.
+    description: Stores shared state.
     roles: [master]
     quorum: true
     source: {deb: {packages: [store-server]}}
@@ -53,7 +53,7 @@ components:
       - {number: 2379, protocol: tcp, from: cluster, purpose: clients}
       - {number: 2380, protocol: tcp, from: masters, purpose: members}
     checks: &answers
-      - {name: answers, description: It answers., assert: {tcp: "127.0.0.1:2379"}}
+      - {name: answers, description: It responds., assert: {tcp: "127.0.0.1:2379"}}
   engine:
     category: container-runtimes
     description: Runs containers.
@@ -62,15 +62,15 @@ components:
     checks: *answers
   swarm:
     category: container-orchestration
-    description: All engines together.
+    description: Clusters the engines.
     roles: [master, agent, public-agent]
     requires: [engine, store]
     ports: [{number: 7946, protocol: udp, from: cluster, purpose: gossip}]
-    membership: {member: {tcp: "127.0.0.1:1"}, found: [], join: []}
+    membership: {member: {tcp: "127.0.0.1:1"}, bootstrap: [], join: []}
     checks: *answers
   metrics:
     category: logging-and-metrics
-    description: Keeps numbers.
+    description: Stores metrics.
     roles: [master]
     requires: [engine]
     ports:
@@ -79,14 +79,14 @@ components:
     checks: *answers
   edge:
     category: networking
-    description: The way in.
+    description: The ingress proxy.
     roles: [public-agent]
     requires: [swarm]
     ports: [{number: 80, protocol: tcp, from: outside, purpose: services}]
     checks: *answers
 "#;
 
-/// A cluster and everything that is known of it.
+/// A test cluster with its desired and observed state.
 pub(super) struct Case {
     pub(super) desired: Desired,
     pub(super) observed: Observed,
@@ -96,13 +96,13 @@ pub(super) struct Case {
 }
 
 impl Case {
-    pub(super) fn world(&self) -> World<'_> {
+    pub(super) fn world(&self) -> ClusterView<'_> {
         let Self { desired, observed, plan, lock, stack } = self;
-        World { desired, observed, plan, lock, stack }
+        ClusterView { desired, observed, plan, lock, stack }
     }
 }
 
-/// A cluster of groups (name, role, count) of which nothing is known yet.
+/// Builds a cluster from (name, role, count) groups, with nothing observed yet.
 pub(super) fn blank(groups: &[(&str, &str, u32)]) -> Case {
     let mut text =
         "apiVersion: castrum/v1\nname: demo\nsites: {here: {provider: local}}\ngroups:\n".to_owned();
@@ -119,15 +119,15 @@ pub(super) fn blank(groups: &[(&str, &str, u32)]) -> Case {
     let files = BTreeMap::from([("stack.yaml".to_owned(), STACK.to_owned())]);
     let stack = Stack::read(&files).unwrap();
     let lock = lock(&stack);
-    let abilities = Abilities {
+    let capabilities = Capabilities {
         provider: "local".to_owned(),
         kinds: vec![ResourceKind::Image, ResourceKind::Network, ResourceKind::Machine],
-        boot_data: true,
+        user_data: true,
         power: true,
-        ..Abilities::default()
+        ..Capabilities::default()
     };
-    let abilities = BTreeMap::from([("here".parse().unwrap(), abilities)]);
-    let desired = resolve(&blueprint, &stack, &lock, &abilities).unwrap();
+    let capabilities = BTreeMap::from([("here".parse().unwrap(), capabilities)]);
+    let desired = resolve(&blueprint, &stack, &lock, &capabilities).unwrap();
     let observed = Observed { taken_at: NOW, ..Observed::default() };
     Case { desired, observed, plan: Plan::default(), lock, stack }
 }
@@ -157,22 +157,22 @@ fn lock(stack: &Stack) -> Lock {
     lock
 }
 
-pub(super) fn machine(case: &Case, name: &NodeName, power: PowerState, last: u8) -> ResourceSeen {
+pub(super) fn machine(case: &Case, name: &NodeName, power: PowerState, last: u8) -> ObservedResource {
     let path = case.desired.nodes[name].machine.clone();
     let spec = Some(case.desired.resources[&path].digest());
-    let machine = MachineSeen {
+    let machine = ObservedMachine {
         address: Some([10, 9, 8, last].into()),
         public_address: None,
         power,
         created_at: Timestamp(T),
         incarnation: "one".to_owned(),
     };
-    ResourceSeen { path, id: format!("i-{last}"), spec, ready: true, note: None, machine: Some(machine) }
+    ObservedResource { path, id: format!("i-{last}"), spec, ready: true, note: None, machine: Some(machine) }
 }
 
 pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
-    let carried = &case.desired.carried[&case.desired.nodes[name].role];
-    let components = carried.iter().map(|name| (name.clone(), healthy())).collect();
+    let desired = &case.desired.role_components[&case.desired.nodes[name].role];
+    let components = desired.iter().map(|name| (name.clone(), healthy())).collect();
     NodeStatus {
         format_version: 1,
         cluster: case.desired.cluster.clone(),
@@ -180,7 +180,7 @@ pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
         incarnation: "one".to_owned(),
         agent_version: "0.1.0".to_owned(),
         agent: Some(case.desired.agent.digest.clone()),
-        given_up: None,
+        failed_agent_update: None,
         boot_id: "b".to_owned(),
         sequence: 7,
         started_at: Timestamp(T + 8_000),
@@ -192,8 +192,8 @@ pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
         certificates: certificates(),
         preflight: None,
         credentials: None,
-        fell_back: None,
-        way_back: None,
+        rolled_back: None,
+        rollback_target: None,
         availability: None,
         problem: None,
         problem_since: None,
@@ -213,8 +213,8 @@ pub(super) fn healthy() -> ComponentStatus {
         verdict: Verdict::Ok,
         since: Timestamp(T + 30_000),
         at: Timestamp(NOW.0 - 5_000),
-        seen: "connected in 1 ms".to_owned(),
-        leads: false,
+        output: "connected in 1 ms".to_owned(),
+        is_leader: false,
     };
     ComponentStatus {
         applied: Digest::of(b"applied"),
@@ -226,68 +226,68 @@ pub(super) fn healthy() -> ComponentStatus {
         crash_loop: false,
         log: Vec::new(),
         restored: None,
-        seated: None,
-        founding: 0,
+        last_member_operation: None,
+        epoch: 0,
     }
 }
 
-pub(super) fn failing(seen: &str) -> ComponentStatus {
+pub(super) fn failing(output: &str) -> ComponentStatus {
     let mut failing = healthy();
     failing.phase = Phase::Failing;
     failing.since = Timestamp(NOW.0 - 92_000);
     failing.restarts = 4;
     let check = failing.checks.get_mut("answers").unwrap();
-    (check.verdict, check.since, check.seen) = (Verdict::Critical, failing.since, seen.to_owned());
+    (check.verdict, check.since, check.output) = (Verdict::Critical, failing.since, output.to_owned());
     failing
 }
 
-/// Lets every node be heard and healthy.
-pub(super) fn settle(case: &mut Case) {
+/// Makes every node reachable and healthy.
+pub(super) fn make_healthy(case: &mut Case) {
     let names: Vec<NodeName> = case.desired.nodes.keys().cloned().collect();
     for (at, name) in names.iter().enumerate() {
-        let seen = machine(case, name, PowerState::On, u8::try_from(at % 250).unwrap() + 1);
-        case.observed.saw(seen);
+        let resource = machine(case, name, PowerState::On, u8::try_from(at % 250).unwrap() + 1);
+        case.observed.record_resource(resource);
         let status = status(case, name);
-        let published = Published { generation: 3, content: Digest::of(b"content") };
-        case.observed.hear(status, 2_000, NOW);
-        case.observed.published(name, published, NOW);
+        let published = ManifestVersion { generation: 3, content: Digest::of(b"content") };
+        case.observed.record_status(status, 2_000, NOW);
+        case.observed.record_published(name, published, NOW);
     }
 }
 
 /// The small cluster.
 pub(super) fn small() -> Case {
-    with_trouble("connection refused")
+    with_failing_check("connection refused")
 }
 
-/// The small cluster, whose failing check says `seen`.
-pub(super) fn with_trouble(seen: &str) -> Case {
+/// Builds the small cluster with `output` as the failing check's output.
+pub(super) fn with_failing_check(output: &str) -> Case {
     let mut case = blank(&[("masters", "master", 3), ("agents", "agent", 2), ("public", "public-agent", 1)]);
-    settle(&mut case);
+    make_healthy(&mut case);
     let frozen = node("agents-2");
     let paused = machine(&case, &frozen, PowerState::Paused, 2);
-    case.observed.saw(paused);
-    let known = case.observed.nodes.get_mut(&frozen).unwrap();
-    known.published = Some(Published { generation: 4, content: Digest::of(b"next") });
-    let heard = known.heard.as_mut().unwrap();
-    // Its clock is ahead: what it said so long ago, it said at a later time of its own.
-    heard.at = Timestamp(NOW.0 - 100_000);
-    Arc::make_mut(&mut heard.status).components.remove("swarm");
+    case.observed.record_resource(paused);
+    let observed = case.observed.nodes.get_mut(&frozen).unwrap();
+    observed.published = Some(ManifestVersion { generation: 4, content: Digest::of(b"next") });
+    let heartbeat = observed.heartbeat.as_mut().unwrap();
+    // The heartbeat arrived 100 s ago but carries a later node timestamp, so the node's clock is ahead.
+    heartbeat.at = Timestamp(NOW.0 - 100_000);
+    Arc::make_mut(&mut heartbeat.status).components.remove("swarm");
     let public = case.observed.nodes.get_mut(&node("public-1")).unwrap();
-    let status = Arc::make_mut(&mut public.heard.as_mut().unwrap().status);
-    status.components.insert(component("edge"), failing(seen));
-    case.plan = trouble_plan(seen);
+    let status = Arc::make_mut(&mut public.heartbeat.as_mut().unwrap().status);
+    status.components.insert(component("edge"), failing(output));
+    case.plan = plan_with_failures(output);
     case
 }
 
-fn trouble_plan(seen: &str) -> Plan {
-    let blocked = |subject: Subject, waits_for: WaitReason, age_ms: u64, last_seen: &str, by_debt| Blocked {
+fn plan_with_failures(output: &str) -> Plan {
+    let blocked = |subject: Subject, waits_for: WaitReason, age_ms: u64, last_seen: &str, stalled| Blocked {
         node: subject.node(),
         subject,
-        gate: waits_for.gate(),
+        condition: waits_for.condition(),
         waits_for,
         since: Timestamp(NOW.0 - age_ms),
         last_seen: last_seen.to_owned(),
-        by_debt,
+        stalled,
     };
     let (paused, edge) = (Subject::Agent { node: node("agents-2") }, component("edge"));
     let failing = Subject::Component { component: edge.clone(), node: node("public-1") };
@@ -295,37 +295,38 @@ fn trouble_plan(seen: &str) -> Plan {
         steps: Vec::new(),
         blocked: vec![
             blocked(paused, WaitReason::PausedAgent, 100_000, "its machine is paused", true),
-            blocked(failing, WaitReason::Checks { component: edge }, 92_000, seen, false),
+            blocked(failing, WaitReason::Checks { component: edge }, 92_000, output, false),
         ],
-        debt: vec![Debt {
+        failures: vec![PlanFailure {
             subject: Subject::Node { node: node("agents-2") },
             reason: FailureReason::MachinePaused,
             since: Timestamp(NOW.0 - 100_000),
-            area: Area::Boot,
+            area: FailureArea::Boot,
         }],
         ..Plan::default()
     }
 }
 
-/// The small cluster in which everything that can speak says `text`.
+/// Builds the small cluster with `text` in every string that a node or provider controls.
 pub(super) fn hostile(text: &str) -> Case {
-    let mut case = with_trouble(text);
-    for seen in case.observed.resources.values_mut() {
-        (seen.note, seen.id, seen.ready) = (Some(text.to_owned()), text.to_owned(), false);
+    let mut case = with_failing_check(text);
+    for resource in case.observed.resources.values_mut() {
+        (resource.note, resource.id, resource.ready) = (Some(text.to_owned()), text.to_owned(), false);
     }
-    for known in case.observed.nodes.values_mut() {
-        let status = Arc::make_mut(&mut known.heard.as_mut().unwrap().status);
+    for observed in case.observed.nodes.values_mut() {
+        let status = Arc::make_mut(&mut observed.heartbeat.as_mut().unwrap().status);
         (status.problem, status.agent_version) = (Some(text.to_owned()), text.to_owned());
         for component in status.components.values_mut() {
             (component.note, component.phase) = (Some(text.to_owned()), Phase::Settling);
             let result = component.checks["answers"].clone();
-            component.checks.insert(text.to_owned(), CheckResult { seen: text.to_owned(), ..result });
+            component.checks.insert(text.to_owned(), CheckResult { output: text.to_owned(), ..result });
         }
     }
-    case.observed.blind = vec![Blind { site: "here".parse().unwrap(), kind: None, reason: text.to_owned() }];
+    case.observed.unobserved =
+        vec![UnobservedSite { site: "here".parse().unwrap(), kind: None, reason: text.to_owned() }];
     let surplus =
         ResourcePath { site: "here".parse().unwrap(), kind: ResourceKind::Volume, name: text.to_owned() };
-    case.observed.saw(ResourceSeen {
+    case.observed.record_resource(ObservedResource {
         path: surplus.clone(),
         id: text.to_owned(),
         spec: None,
@@ -338,9 +339,9 @@ pub(super) fn hostile(text: &str) -> Case {
         blocked.waits_for = WaitReason::Resource { path: surplus.clone() };
         text.clone_into(&mut blocked.last_seen);
     }
-    for debt in &mut case.plan.debt {
-        debt.subject = Subject::Resource { path: surplus.clone() };
-        debt.reason = FailureReason::Unobserved { message: text.to_owned() };
+    for failure in &mut case.plan.failures {
+        failure.subject = Subject::Resource { path: surplus.clone() };
+        failure.reason = FailureReason::Unobserved { message: text.to_owned() };
     }
     for locked in case.lock.pins.components.values_mut() {
         for package in &mut locked.packages {

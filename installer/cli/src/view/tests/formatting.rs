@@ -10,7 +10,7 @@ use crate::view::style::{Tone, age, bytes, duration, fit, shell_word, wrap};
 use crate::view::table::{Table, cell, toned};
 
 #[test]
-fn lengths_of_time() {
+fn formats_durations() {
     let cases = [
         (0, "0.0s"),
         (450, "0.4s"),
@@ -29,7 +29,7 @@ fn lengths_of_time() {
 }
 
 #[test]
-fn sizes() {
+fn formats_sizes() {
     let cases =
         [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (1_500_000, "1.4 MiB"), (u64::MAX, "16383.9 PiB")];
     for (count, text) in cases {
@@ -38,7 +38,7 @@ fn sizes() {
 }
 
 #[test]
-fn names_in_few_words() {
+fn abbreviates_consecutive_names_to_ranges() {
     let names = |names: &[&'static str]| ranges(names.iter().copied(), 3);
     assert_eq!(names(&[]), "");
     assert_eq!(names(&["a-10", "a-9", "a-8"]), "a-8..a-10");
@@ -48,7 +48,7 @@ fn names_in_few_words() {
 }
 
 #[test]
-fn the_node_of_a_step() {
+fn subjects_resolve_to_their_node() {
     let (node, component) = (super::fixtures::node, super::fixtures::component);
     let ensure = |path: &str| StepId::Ensure { path: path.parse().unwrap() }.into();
     let cases: [(Subject, _); 9] = [
@@ -58,7 +58,7 @@ fn the_node_of_a_step() {
         (Subject::Component { component: component("etcd"), node: node("agents-2") }, Some("agents-2")),
         (Subject::Node { node: node("agents-2") }, Some("agents-2")),
         (ensure("here/image/debian-12"), None),
-        (StepId::Found { component: component("swarm") }.into(), None),
+        (StepId::SetBootstrapNode { component: component("swarm") }.into(), None),
         (StepId::ResolvePackages.into(), None),
         (Subject::Certificates, None),
     ];
@@ -68,7 +68,7 @@ fn the_node_of_a_step() {
 }
 
 #[test]
-fn text_keeps_to_its_width() {
+fn wrapped_text_fits_the_width() {
     let text = "  + one two three four five six seven eight nine ten eleven 日本語日本語 twelve";
     for width in [24, 30, 50] {
         let folded = wrap(text, width, 4);
@@ -90,7 +90,7 @@ fn identifiers_and_commands_are_never_split_or_truncated() {
     let wrapped = wrap(&format!("see {path} and run {command}, then apply"), 24, 2);
     assert!(wrapped.contains(path) && wrapped.contains(command), "{wrapped}");
     assert_eq!(fit("waits for 10.199.150.10", 18), "waits for …");
-    let mut table = Table::new(&["NAME", "SIZE", "ADDRESS"]).spare(&["SIZE"]);
+    let mut table = Table::new(&["NAME", "SIZE", "ADDRESS"]).optional_columns(&["SIZE"]);
     table.row([cell(path), cell("1 KiB"), cell("10.199.150.10")]);
     let row = |width| table.render(&super::fixtures::opts(width)).lines().last().unwrap().to_owned();
     assert_eq!(row(40), format!("{path}  10.199.150.10"));
@@ -98,7 +98,7 @@ fn identifiers_and_commands_are_never_split_or_truncated() {
 }
 
 #[test]
-fn text_of_others_is_cut_and_cleaned() {
+fn untrusted_text_is_truncated_and_sanitized() {
     assert_eq!(clean("a\u{1b}[1mb\nc\td\u{85}"), "a\u{fffd}[1mb c d\u{fffd}");
     assert!(clean(&"x".repeat(1_000_000)).len() < 3_000);
     assert_eq!(shell_word("a b'c"), "'a b'\\''c'");

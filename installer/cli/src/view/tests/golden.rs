@@ -1,30 +1,30 @@
-//! The small cluster, word by word.
+//! Snapshot tests of every view of the small test cluster.
 
 use std::fmt::Write as _;
 
 use castrum_engine::ops::SiteFailure;
 use castrum_model::diagnostic::Severity;
-use castrum_model::keys::{Keys, NodeKeys};
+use castrum_model::keys::{NodeCertificate, PublicKeys};
 use castrum_model::names::Timestamp;
-use castrum_model::preflight::{self, Lack, Report};
+use castrum_model::preflight::{self, PreflightFailure, PreflightReport};
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::StateChange;
-use castrum_planner::plan::{Action, Area, Debt, FailureReason, Plan, Step, StepReason};
-use castrum_planner::safety::Proof;
+use castrum_planner::plan::{Action, FailureArea, FailureReason, Plan, PlanFailure, Step, StepReason};
+use castrum_planner::safety::DisruptionReport;
 use insta::assert_snapshot;
 
-use super::fixtures::{NOW, blank, node, opts, settle, small};
+use super::fixtures::{NOW, blank, make_healthy, node, opts, small};
 use super::timelines::apply_events;
 use crate::view::Opts;
 use crate::view::changes::Changes;
-use crate::view::condition::Gate;
+use crate::view::condition::WaitCondition;
 use crate::view::events::{EventFilter, events_ndjson, events_text};
-use crate::view::explain_wait::{Question, waits_json, waits_text};
-use crate::view::get::{Filter, Subject, get_json, get_text};
+use crate::view::explain_wait::{WaitQuery, waits_json, waits_text};
+use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::preflight::{is_clear, preflight_json, preflight_text};
-use crate::view::run_summary::{Finish, destroyed_text, finish_text};
+use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 use crate::view::style::{json_text, yaml};
 
@@ -36,17 +36,29 @@ fn a_first_plan() {
     let mut case = blank(GROUPS);
     case.desired.apply(StateChange::Reset);
     let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
-    assert_snapshot!(plan_text(&forecast, Changes::default(), &Proof::default(), &case.observed, &opts(100)));
-    let json = plan_json(&forecast, Changes::default(), &Proof::default(), &case.observed);
-    assert_eq!(json["summary"]["make"], 8);
+    assert_snapshot!(plan_text(
+        &forecast,
+        Changes::default(),
+        &DisruptionReport::default(),
+        &case.observed,
+        &opts(100)
+    ));
+    let json = plan_json(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed);
+    assert_eq!(json["summary"]["create"], 8);
     assert_snapshot!("a_first_plan_in_numbers", json_text(&json["summary"]));
 }
 
 #[test]
-fn a_plan_with_trouble() {
+fn plan_with_failures() {
     let case = small();
     let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
-    assert_snapshot!(plan_text(&forecast, Changes::default(), &Proof::default(), &case.observed, &opts(100)));
+    assert_snapshot!(plan_text(
+        &forecast,
+        Changes::default(),
+        &DisruptionReport::default(),
+        &case.observed,
+        &opts(100)
+    ));
 }
 
 #[test]
@@ -60,26 +72,26 @@ fn status() {
 #[test]
 fn waits() {
     let case = small();
-    let of = |about, run| Question { about, blueprint: "c.yaml", run };
-    let all = waits_text(&case.world(), of(None, true), &opts(110));
-    let narrow = waits_text(&case.world(), of(Some("public-1"), true), &opts(50));
-    let none = waits_text(&case.world(), of(Some("agents-1"), true), &opts(110));
+    let query = |about, run| WaitQuery { about, blueprint: "c.yaml", run };
+    let all = waits_text(&case.world(), query(None, true), &opts(110));
+    let narrow = waits_text(&case.world(), query(Some("public-1"), true), &opts(50));
+    let none = waits_text(&case.world(), query(Some("agents-1"), true), &opts(110));
     assert_snapshot!(format!("{all}== public-1\n{narrow}== agents-1\n{none}"));
-    assert_snapshot!("waits_json", json_text(&waits_json(&case.world(), of(None, true), NOW)));
-    let by_component = waits_json(&case.world(), of(Some("edge"), true), NOW);
+    assert_snapshot!("waits_json", json_text(&waits_json(&case.world(), query(None, true), NOW)));
+    let by_component = waits_json(&case.world(), query(Some("edge"), true), NOW);
     assert_eq!(by_component["waits"].as_array().map(Vec::len), Some(1));
 }
 
 #[test]
-fn where_no_run_is_going_on_an_apply_is_needed() {
+fn waits_suggest_apply_when_no_run_is_active() {
     let mut case = small();
-    let of = |about| Question { about, blueprint: "c.yaml", run: false };
-    let waits = waits_text(&case.world(), of(None), &opts(110));
+    let query = |about| WaitQuery { about, blueprint: "c.yaml", run: false };
+    let waits = waits_text(&case.world(), query(None), &opts(110));
     let action = Action::EndReplacement { node: node("agents-1") };
     case.plan.steps = vec![Step::new(action, StepReason::MachineGone)];
-    let due = waits_text(&case.world(), of(Some("agents-1")), &opts(110));
+    let due = waits_text(&case.world(), query(Some("agents-1")), &opts(110));
     assert_snapshot!(format!("{waits}== agents-1\n{due}"));
-    let json = waits_json(&case.world(), of(None), NOW);
+    let json = waits_json(&case.world(), query(None), NOW);
     let needed: Vec<_> = json["waits"].as_array().unwrap().iter().map(|wait| &wait["needs_apply"]).collect();
     assert_eq!(
         (&json["steps"], &json["run"], needed),
@@ -91,7 +103,7 @@ fn where_no_run_is_going_on_an_apply_is_needed() {
 fn one_node() {
     let case = small();
     assert_snapshot!(node_text(&case.world(), &node("public-1"), &opts(110)).unwrap());
-    assert_snapshot!("one_frozen_node", node_text(&case.world(), &node("agents-2"), &opts(110)).unwrap());
+    assert_snapshot!("one_paused_node", node_text(&case.world(), &node("agents-2"), &opts(110)).unwrap());
     assert!(node_text(&case.world(), &node("agents-3"), &opts(110)).is_none());
     assert_eq!(node_json(&case.world(), &node("public-1"), NOW).unwrap()["healthy"], false);
     assert!(node_json(&case.world(), &node("agents-3"), NOW).is_none());
@@ -101,7 +113,7 @@ fn one_node() {
 fn every_list() {
     let case = small();
     let mut text = String::new();
-    for subject in Subject::ALL {
+    for subject in ListKind::ALL {
         let list = get_text(subject, &case.world(), &Filter::default(), &opts(120));
         let _ = write!(text, "== {subject}\n{list}");
     }
@@ -116,13 +128,13 @@ fn lists_of_some_nodes() {
     let public = Filter { group: Some("public".parse().unwrap()), ..Filter::default() };
     let mut text = String::new();
     for (name, filter) in [("agents", &agents), ("public", &public), ("nowhere", &nowhere)] {
-        for subject in Subject::ALL {
+        for subject in ListKind::ALL {
             let list = get_text(subject, &case.world(), filter, &opts(120));
             let _ = write!(text, "== {subject} of {name}\n{list}");
         }
     }
     assert_snapshot!(text);
-    assert_snapshot!("lists_yaml", yaml(&get_json(Subject::Firewall, &case.world(), &public, NOW)));
+    assert_snapshot!("lists_yaml", yaml(&get_json(ListKind::Firewall, &case.world(), &public, NOW)));
 }
 
 #[test]
@@ -151,9 +163,9 @@ fn graphs() {
 }
 
 #[test]
-fn the_end_of_an_apply() {
+fn apply_summary() {
     let mut case = small();
-    case.plan.debt.push(Debt {
+    case.plan.failures.push(PlanFailure {
         subject: castrum_planner::plan::Subject::AgentUpdate { node: node("public-1") },
         reason: FailureReason::AgentRolledBack {
             node: node("public-1"),
@@ -161,16 +173,16 @@ fn the_end_of_an_apply() {
             message: "it does not start".to_owned(),
         },
         since: Timestamp(NOW.0 - 90_000),
-        area: Area::Platform,
+        area: FailureArea::Platform,
     });
     let events = apply_events();
     let finish =
-        Finish { world: case.world(), events: &events, blueprint: "my clusters/demo.yaml", code: 30 };
+        RunSummary { world: case.world(), events: &events, blueprint: "my clusters/demo.yaml", code: 30 };
     assert_snapshot!(finish_text(&finish, &opts(110)));
     case = blank(GROUPS);
-    settle(&mut case);
-    let finish = Finish { world: case.world(), events: &[], blueprint: "cluster.yaml", code: 0 };
-    assert_snapshot!("the_good_end_of_an_apply", finish_text(&finish, &opts(110)));
+    make_healthy(&mut case);
+    let finish = RunSummary { world: case.world(), events: &[], blueprint: "cluster.yaml", code: 0 };
+    assert_snapshot!("successful_apply_summary", finish_text(&finish, &opts(110)));
 }
 
 #[test]
@@ -178,11 +190,11 @@ fn a_destroy() {
     let case = small();
     let done = destroyed_text(&Plan::default(), &case.desired.name, 0, &opts(100));
     let left = destroyed_text(&small().plan, &case.desired.name, 30, &opts(100));
-    assert_snapshot!("a_destroy_that_ended", format!("{done}---\n{left}"));
+    assert_snapshot!("destroy_summary", format!("{done}---\n{left}"));
 }
 
 #[test]
-fn colour_is_all_that_colour_adds() {
+fn colour_only_adds_escape_codes() {
     let case = small();
     let plain = status_text(&case.world(), &opts(110));
     let coloured = status_text(&case.world(), &crate::view::Opts { color: true, ..opts(110) });
@@ -195,7 +207,7 @@ fn colour_is_all_that_colour_adds() {
 }
 
 #[test]
-fn nothing_known_is_no_trouble() {
+fn views_render_an_empty_cluster() {
     let mut case = blank(GROUPS);
     case.desired.nodes = std::sync::Arc::default();
     case.desired.resources = std::sync::Arc::default();
@@ -204,94 +216,95 @@ fn nothing_known_is_no_trouble() {
     case.observed = castrum_planner::observed::Observed::default();
     let world = case.world();
     let mut text = status_text(&world, &opts(100));
-    for subject in Subject::ALL {
+    for subject in ListKind::ALL {
         text += &get_text(subject, &world, &Filter::default(), &opts(100));
         assert!(get_json(subject, &world, &Filter::default(), NOW)["items"].is_array());
     }
-    text += &finish_text(&Finish { world, events: &[], blueprint: "cluster.yaml", code: 0 }, &opts(100));
+    text += &finish_text(&RunSummary { world, events: &[], blueprint: "cluster.yaml", code: 0 }, &opts(100));
     text += &graph_text(&case.desired, &case.stack, GraphFormat::Dot);
     assert!(graph_text(&case.desired, &case.stack, GraphFormat::Svg).ends_with("</svg>\n"));
-    assert!(!Gate::Healthy.evaluate(&case.desired, &case.observed, NOW).open);
+    assert!(!WaitCondition::Healthy.evaluate(&case.desired, &case.observed, NOW).met);
     assert_snapshot!(text);
 }
 
 #[test]
-fn certificates_that_end_soon_are_said() {
+fn status_warns_about_expiring_certificates() {
     let mut case = small();
     let year = 365 * 86_400_000;
-    for (days, wanted) in [(31, ""), (29, "ends in 29d"), (1, "ends in 1d 0h"), (0, "has ended")] {
+    for (days, expected) in [(31, ""), (29, "expires in 29d"), (1, "expires in 1d 0h"), (0, "has expired")] {
         let now = Timestamp(NOW.0 - 600_000 + year - days * 86_400_000);
-        let said = status_text(&case.world(), &Opts { now, ..opts(110) });
-        assert_eq!(said.contains("Certificates"), !wanted.is_empty(), "{said}");
-        assert!(said.contains(wanted), "{said}");
+        let text = status_text(&case.world(), &Opts { now, ..opts(110) });
+        assert_eq!(text.contains("Certificates"), !expected.is_empty(), "{text}");
+        assert!(text.contains(expected), "{text}");
         let json = status_json(&case.world(), now);
         let expiry = &json["nodes"][0]["certificates"]["components"]["expiry"];
         assert_eq!(
             *expiry,
-            if wanted.is_empty() {
-                "far"
+            if expected.is_empty() {
+                "valid"
             } else if days > 0 {
-                "near"
+                "expiring"
             } else {
-                "past"
+                "expired"
             }
         );
     }
     case.observed.nodes.clear();
     assert!(!status_text(&case.world(), &opts(110)).contains("Certificates"));
-    // Nobody hears an agent whose certificate has ended, and the keyring knows.
+    // An agent with an expired certificate cannot connect, so the expiry comes from the keyring.
     let (certificate, until) = (None, Timestamp(NOW.0 - 1));
-    let ended = NodeKeys {
+    let ended = NodeCertificate {
         certificate,
         issued: Timestamp(0),
-        until,
-        current: true,
-        after_end: false,
+        expires: until,
+        from_current_ca: true,
+        replaces_expired: false,
         renewable: true,
     };
-    let keys = Keys { nodes: [(node("agents-1"), ended)].into(), ..Keys::default() };
+    let keys = PublicKeys { nodes: [(node("agents-1"), ended)].into(), ..PublicKeys::default() };
     case.desired = case.desired.with_keys(keys);
-    assert_snapshot!("status_with_an_ended_certificate", status_text(&case.world(), &opts(110)));
+    assert_snapshot!("status_with_an_expired_certificate", status_text(&case.world(), &opts(110)));
 }
 
 #[test]
 fn preflight() {
     let mut case = small();
-    let lack = |subject, severity, said: &str, remedy: &str| Lack {
-        subject,
+    let failure = |subject, severity, text: &str, hint: &str| PreflightFailure {
+        category: subject,
         severity,
-        said: said.to_owned(),
-        remedy: remedy.to_owned(),
+        message: text.to_owned(),
+        hint: hint.to_owned(),
         peer: None,
     };
-    let held = "port 9090/tcp, which metrics will listen on, is held by `python3` (pid 7)";
-    let ports = lack(
-        preflight::Subject::Ports,
+    let port_in_use = "port 9090/tcp, which metrics needs, is in use by `python3` (pid 7)";
+    let ports = failure(
+        preflight::PreflightCategory::Ports,
         Severity::Error,
-        held,
-        "stop that program, or let it listen on another port",
+        port_in_use,
+        "stop that process, or move it to another port",
     );
-    let memory = lack(
-        preflight::Subject::Memory,
+    let memory = failure(
+        preflight::PreflightCategory::Memory,
         Severity::Warning,
         "it has 900 MiB of memory",
         "give the machine more memory",
     );
-    for (name, lacks, holds) in [
+    for (name, failures, holds) in [
         ("masters-1", vec![ports, memory.clone()], true),
         ("masters-2", vec![memory], false),
         ("agents-1", vec![], false),
     ] {
-        let of = case.desired.preflight[&case.desired.nodes[&node(name)].role].of.clone();
-        let heard = case.observed.nodes.get_mut(&node(name)).unwrap().heard.as_mut().unwrap();
-        let at = Timestamp(heard.status.at.0 - 3_000);
-        let report = Report { of, at, attempt: 4, lacks, holds };
-        std::sync::Arc::make_mut(&mut heard.status).preflight = Some(report);
+        let of = case.desired.preflight[&case.desired.nodes[&node(name)].role].digest.clone();
+        let heartbeat = case.observed.nodes.get_mut(&node(name)).unwrap().heartbeat.as_mut().unwrap();
+        let at = Timestamp(heartbeat.status.at.0 - 3_000);
+        let report =
+            PreflightReport { requirements_digest: of, at, attempt: 4, failures, blocks_install: holds };
+        std::sync::Arc::make_mut(&mut heartbeat.status).preflight = Some(report);
     }
     let site = SiteFailure {
         site: "here".into(),
-        said: "no `/dev/kvm`".into(),
-        remedy: Some("load the module".into()),
+        message: "no `/dev/kvm`".into(),
+        hint: Some("load the module".into()),
     };
     assert_snapshot!(preflight_text(&case.world(), &[site], None, &opts(100)));
     let json = preflight_json(&case.world(), &[], Some(&node("masters-1")), NOW);
@@ -300,20 +313,20 @@ fn preflight() {
 }
 
 #[test]
-fn of_a_cluster_that_is_there_a_node_that_was_never_asked_is_not_clear_and_says_why() {
+fn unmeasured_node_of_an_existing_cluster_fails_preflight_with_a_reason() {
     let mut case = blank(GROUPS);
     assert!(is_clear(&case.world(), &[], None), "there is no cluster yet");
-    settle(&mut case);
-    assert!(is_clear(&case.world(), &[], None), "what runs there was taken");
+    make_healthy(&mut case);
+    assert!(is_clear(&case.world(), &[], None), "nodes that run components have passed preflight");
     case.observed.nodes.remove(&node("agents-2"));
-    case.observed.gone(&case.desired.nodes[&node("public-1")].machine);
+    case.observed.record_deletion(&case.desired.nodes[&node("public-1")].machine);
     case.observed.nodes.remove(&node("public-1"));
-    for (name, said) in [("agents-2", "never heard"), ("public-1", "no machine")] {
+    for (name, text) in [("agents-2", "never reported"), ("public-1", "no machine")] {
         let name = node(name);
         assert!(!is_clear(&case.world(), &[], Some(&name)));
         let json = preflight_json(&case.world(), &[], Some(&name), NOW);
-        assert!(json["nodes"][0]["unmeasured"]["said"].as_str().unwrap().contains(said), "{json:#}");
-        assert!(preflight_text(&case.world(), &[], Some(&name), &opts(100)).contains(said));
+        assert!(json["nodes"][0]["unmeasured"]["message"].as_str().unwrap().contains(text), "{json:#}");
+        assert!(preflight_text(&case.world(), &[], Some(&name), &opts(100)).contains(text));
     }
     assert!(is_clear(&case.world(), &[], Some(&node("agents-1"))));
 }

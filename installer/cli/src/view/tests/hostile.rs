@@ -1,53 +1,53 @@
-//! A node or a place that says anything at all cannot speak to the terminal of whoever looks.
+//! Tests that text from nodes and providers cannot inject terminal escape sequences.
 
 use castrum_engine::events::Listener as _;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
-use castrum_planner::event::What;
+use castrum_planner::event::EventKind;
 use castrum_planner::plan::{Forecast, Progress, StepId, StepReason};
-use castrum_planner::safety::Proof;
+use castrum_planner::safety::DisruptionReport;
 
 use super::fixtures::{Case, NOW, component, hostile, node, opts};
 use super::timelines::{at, phase};
 use crate::view::changes::Changes;
-use crate::view::condition::Gate;
+use crate::view::condition::WaitCondition;
 use crate::view::events::{EventFilter, events_ndjson, events_text};
-use crate::view::explain_wait::{Question, waits_json, waits_text};
-use crate::view::get::{Filter, Subject, get_json, get_text};
+use crate::view::explain_wait::{WaitQuery, waits_json, waits_text};
+use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::plan::{plan_json, plan_text};
-use crate::view::run_summary::{Finish, destroyed_text, finish_text};
+use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 use crate::view::style::{json_text, yaml};
 use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
 
-/// A title that is set, a screen that is wiped, C1 controls, a line that is overwritten, text that is turned round,
-/// text that hides, and the end of a tag.
+/// Sets the window title and clears the screen. Also contains C1 controls, a carriage return, a bidi
+/// override, zero-width characters and a closing XML tag.
 const EVIL: &str = "\u{1b}]0;owned\u{7}\u{1b}[2J\u{9b}31m\u{90}q\u{9c}\r\n\u{8}\u{7f}\u{202e}evil\u{200b}\u{feff}</text><script>\"'\\";
 
-const QUESTION: Question<'_> = Question { about: None, blueprint: EVIL, run: false };
+const QUESTION: WaitQuery<'_> = WaitQuery { about: None, blueprint: EVIL, run: false };
 
-/// What a terminal obeys or hides.
-pub(super) fn is_obeyed(char: char) -> bool {
+/// Whether a terminal interprets or hides `char`.
+pub(super) fn is_terminal_control(char: char) -> bool {
     char != '\n'
         && (char.is_control()
             || matches!(char, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}'))
 }
 
-fn assert_tame(what: &str, text: &str) {
-    if let Some(char) = text.chars().find(|char| is_obeyed(*char)) {
-        panic!("{what} lets {char:?} through:\n{text:?}");
+fn assert_sanitized(view: &str, text: &str) {
+    if let Some(char) = text.chars().find(|char| is_terminal_control(*char)) {
+        panic!("{view} lets {char:?} through:\n{text:?}");
     }
 }
 
 fn texts(case: &Case) -> Vec<(String, String)> {
     let (world, opts) = (case.world(), opts(90));
     let forecast = Forecast { rounds: vec![case.plan.clone()], progress: Progress::Partial };
-    let finish = Finish { world, events: &events(), blueprint: EVIL, code: 30 };
+    let finish = RunSummary { world, events: &events(), blueprint: EVIL, code: 30 };
     let mut texts = vec![
         (
             "plan".to_owned(),
-            plan_text(&forecast, Changes::default(), &Proof::default(), &case.observed, &opts),
+            plan_text(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed, &opts),
         ),
         ("destroyed".to_owned(), destroyed_text(&case.plan, &case.desired.name, 30, &opts)),
         ("status".to_owned(), status_text(&world, &opts)),
@@ -56,7 +56,7 @@ fn texts(case: &Case) -> Vec<(String, String)> {
         ("ndjson".to_owned(), events_ndjson(&events(), &EventFilter::default())),
         ("node".to_owned(), node_text(&world, &node("public-1"), &opts).unwrap()),
     ];
-    for subject in Subject::ALL {
+    for subject in ListKind::ALL {
         texts.push((subject.to_string(), get_text(subject, &world, &Filter::default(), &opts)));
     }
     let timeline = timeline(&events(), Some(&case.stack)).unwrap();
@@ -67,13 +67,13 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     }
     texts.push(("waits".to_owned(), waits_text(&world, QUESTION, &opts)));
     let mut values = vec![
-        plan_json(&forecast, Changes::default(), &Proof::default(), &case.observed),
+        plan_json(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed),
         status_json(&world, NOW),
         node_json(&world, &node("public-1"), NOW).unwrap(),
         timeline_json(&timeline),
         waits_json(&world, QUESTION, NOW),
     ];
-    values.extend(Subject::ALL.map(|subject| get_json(subject, &world, &Filter::default(), NOW)));
+    values.extend(ListKind::ALL.map(|subject| get_json(subject, &world, &Filter::default(), NOW)));
     for value in values {
         texts.push(("json".to_owned(), json_text(&value)));
         texts.push(("json as it is".to_owned(), value.to_string()));
@@ -86,18 +86,18 @@ fn events() -> Vec<castrum_planner::event::Event> {
     let evil = || EVIL.to_owned();
     let note = Some(evil());
     let step = || StepId::Transfer { label: evil() };
-    let transfer = || StepId::Transfer { label: format!("fill {EVIL}-1") };
+    let transfer = || StepId::Transfer { label: format!("upload {EVIL}-1") };
     let reason = || StepReason::NotReady { note: Some(evil()) };
     vec![
-        at(0, What::RunStarted { verb: evil(), cluster: "0123456789ab".parse().unwrap() }),
-        at(1, What::StepStarted { id: step(), reason: reason() }),
-        at(1, What::StepStarted { id: transfer(), reason: reason() }),
-        at(2, What::StepProgress { id: transfer(), done: 1 << 30, total: 1 << 20 }),
-        at(3, What::StepFailed { id: step(), message: evil(), hint: note.clone(), retry_at: None }),
-        at(4, What::NodeRefused { node: node("agents-1"), reason: evil() }),
+        at(0, EventKind::RunStarted { command: evil(), cluster: "0123456789ab".parse().unwrap() }),
+        at(1, EventKind::StepStarted { id: step(), reason: reason() }),
+        at(1, EventKind::StepStarted { id: transfer(), reason: reason() }),
+        at(2, EventKind::StepProgress { id: transfer(), done: 1 << 30, total: 1 << 20 }),
+        at(3, EventKind::StepFailed { id: step(), message: evil(), hint: note.clone(), retry_at: None }),
+        at(4, EventKind::NodeRefused { node: node("agents-1"), reason: evil() }),
         at(
             5,
-            What::ComponentPhase {
+            EventKind::ComponentPhase {
                 node: node("agents-1"),
                 component: component("edge"),
                 phase: Phase::Failing,
@@ -105,37 +105,37 @@ fn events() -> Vec<castrum_planner::event::Event> {
             },
         ),
         phase(6, "agents-1", "engine", Phase::Fetching),
-        at(700, What::Waiting { blocked: hostile(EVIL).plan.blocked }),
-        at(800, What::SetAside { debt: hostile(EVIL).plan.debt[0].clone() }),
-        at(900, What::Notice { text: evil() }),
-        at(1000, What::StepDone { id: transfer(), outcome: evil() }),
+        at(700, EventKind::Waiting { blocked: hostile(EVIL).plan.blocked }),
+        at(800, EventKind::MarkedFailed { failure: hostile(EVIL).plan.failures[0].clone() }),
+        at(900, EventKind::Notice { text: evil() }),
+        at(1000, EventKind::StepDone { id: transfer(), outcome: evil() }),
     ]
 }
 
 #[test]
-fn no_view_lets_a_node_speak_to_the_terminal() {
+fn all_views_sanitize_untrusted_text() {
     let case = hostile(EVIL);
-    for (what, text) in texts(&case) {
-        assert_tame(&what, &text);
-        assert!(!what.contains("svg") || !text.contains("<script"), "{what}");
+    for (view, text) in texts(&case) {
+        assert_sanitized(&view, &text);
+        assert!(!view.contains("svg") || !text.contains("<script"), "{view}");
     }
     let status = status_text(&case.world(), &opts(0));
-    assert!(status.contains("evil"), "what it says is still shown:\n{status}");
+    assert!(status.contains("evil"), "the printable text is still shown:\n{status}");
 }
 
 #[test]
-fn gates_are_tame() {
+fn wait_for_output_is_sanitized() {
     let case = hostile(EVIL);
     for gate in ["healthy", "quorum", "node/public-1/healthy", "component/engine", "role/agent"] {
-        let awaited = gate.parse::<Gate>().unwrap().evaluate(&case.desired, &case.observed, NOW);
-        assert_tame(gate, &format!("{}{}", awaited.awaited, awaited.last_seen));
+        let awaited = gate.parse::<WaitCondition>().unwrap().evaluate(&case.desired, &case.observed, NOW);
+        assert_sanitized(gate, &format!("{}{}", awaited.awaited, awaited.last_seen));
     }
-    assert_tame("error", &EVIL.parse::<Gate>().unwrap_err().to_string());
-    assert_tame("error", &EVIL.parse::<Subject>().unwrap_err().to_string());
+    assert_sanitized("error", &EVIL.parse::<WaitCondition>().unwrap_err().to_string());
+    assert_sanitized("error", &EVIL.parse::<ListKind>().unwrap_err().to_string());
 }
 
 #[test]
-fn ndjson_means_the_same_after_it_is_made_safe() {
+fn escaped_ndjson_round_trips() {
     let lines = events_ndjson(&events(), &EventFilter::default());
     let back: Vec<castrum_planner::event::Event> =
         lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -143,11 +143,11 @@ fn ndjson_means_the_same_after_it_is_made_safe() {
 }
 
 #[test]
-fn the_screen_writes_no_control_but_its_own() {
+fn progress_display_writes_only_its_own_escape_sequences() {
     for terminal in [true, false] {
         let (out, mut screen) = super::progress::screen(terminal, 70);
         for event in events() {
-            screen.hear(&event);
+            screen.on_event(&event);
         }
         screen.line(EVIL);
         screen.tick(Timestamp(NOW.0));
@@ -156,6 +156,6 @@ fn the_screen_writes_no_control_but_its_own() {
         for rows in 1..20 {
             text = text.replace(&format!("\u{1b}[{rows}A"), "");
         }
-        assert_tame("screen", &text);
+        assert_sanitized("screen", &text);
     }
 }

@@ -8,16 +8,16 @@ use castrum_planner::plan::{
     Action, Blocked, Forecast, Plan, Progress, Step, StepId, StepReason, WaitReason,
 };
 use castrum_planner::planner::plan;
-use castrum_planner::safety::Proof;
+use castrum_planner::safety::DisruptionReport;
 
-use super::fixtures::{Case, NOW, blank, node, opts, settle};
+use super::fixtures::{Case, NOW, blank, make_healthy, node, opts};
 use crate::view::changes::Changes;
-use crate::view::condition::Gate;
-use crate::view::explain_wait::{Question, waits_text};
-use crate::view::get::{Filter, Subject, get_text};
+use crate::view::condition::WaitCondition;
+use crate::view::explain_wait::{WaitQuery, waits_text};
+use crate::view::get::{Filter, ListKind, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::plan::{plan_json, plan_text};
-use crate::view::run_summary::{Finish, finish_text};
+use crate::view::run_summary::{RunSummary, finish_text};
 use crate::view::status::{status_json, status_text};
 
 const AGENTS: u32 = 9_990;
@@ -40,11 +40,11 @@ fn publications(case: &Case) -> Vec<Step> {
             masters: Vec::new(),
             preflight: None,
             incarnation: None,
-            excused: std::collections::BTreeSet::new(),
+            failed_peers: std::collections::BTreeSet::new(),
             authorized_keys: Vec::new(),
-            probation: None,
-            orders: std::collections::BTreeMap::new(),
-            recall: std::collections::BTreeMap::new(),
+            bake: None,
+            member_operations: std::collections::BTreeMap::new(),
+            batch_rollback: std::collections::BTreeMap::new(),
             availability: castrum_model::availability::Availability::Active,
             credentials: None,
             components: Vec::new(),
@@ -68,11 +68,11 @@ fn waits() -> Vec<Blocked> {
             node: node(&format!("agents-{number}")),
         },
         waits_for: WaitReason::Checks { component: engine.clone() },
-        gate: castrum_planner::plan::Gate::Agent { again: false },
+        condition: castrum_planner::plan::Condition::Agent { reconnect: false },
         since: Timestamp(NOW.0 - u64::from(number)),
         last_seen: format!("engine starting for the {number}th time"),
         node: Some(node(&format!("agents-{number}"))),
-        by_debt: false,
+        stalled: false,
     };
     (1..=AGENTS).map(wait).collect()
 }
@@ -86,51 +86,55 @@ fn a_large_plan_is_short() {
         rounds: vec![first, second.clone(), Plan { steps: Vec::new(), ..second }],
         progress: Progress::Pending,
     };
-    let text = plan_text(&forecast, Changes::default(), &Proof::default(), &case.observed, &opts(100));
+    let text =
+        plan_text(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed, &opts(100));
     assert!(text.lines().count() < 40, "{text}");
-    assert!(text.contains("change what runs on agents-1..agents-9990 (9990 nodes)"), "{text}");
-    assert!(text.contains("engine on agents-1..agents-9990 wait for their checks to be ok"), "{text}");
-    plan_json(&forecast, Changes::default(), &Proof::default(), &case.observed);
+    assert!(text.contains("reconfigure agents-1..agents-9990 (9990 nodes)"), "{text}");
+    assert!(text.contains("engine on agents-1..agents-9990 wait for their checks to pass"), "{text}");
+    plan_json(&forecast, Changes::default(), &DisruptionReport::default(), &case.observed);
 }
 
 #[test]
 fn a_large_status_is_short() {
     let mut case = large();
-    settle(&mut case);
-    let well = status_text(&case.world(), &opts(120));
-    assert!(well.lines().count() < 20, "{well}");
-    assert!(well.contains("9990 nodes healthy"), "{well}");
+    make_healthy(&mut case);
+    let healthy = status_text(&case.world(), &opts(120));
+    assert!(healthy.lines().count() < 20, "{healthy}");
+    assert!(healthy.contains("9990 nodes healthy"), "{healthy}");
     for number in 1..=500 {
         case.observed.nodes.remove(&node(&format!("agents-{number}")));
     }
     case.plan.blocked = waits();
-    let ill = status_text(&case.world(), &opts(120));
-    assert!(ill.lines().count() < 70 && ill.contains("460 more that are not healthy"), "{ill}");
+    let unhealthy = status_text(&case.world(), &opts(120));
+    assert!(
+        unhealthy.lines().count() < 70 && unhealthy.contains("460 more that are not healthy"),
+        "{unhealthy}"
+    );
     let each =
-        waits_text(&case.world(), Question { about: None, blueprint: "c.yaml", run: true }, &opts(100));
+        waits_text(&case.world(), WaitQuery { about: None, blueprint: "c.yaml", run: true }, &opts(100));
     assert!(each.lines().count() < 250 && each.contains("more waits; `castrum explain wait NODE`"), "{each}");
-    let finish = Finish { world: case.world(), events: &[], blueprint: "cluster.yaml", code: 30 };
+    let finish = RunSummary { world: case.world(), events: &[], blueprint: "cluster.yaml", code: 30 };
     let end = finish_text(&finish, &opts(120));
     assert!(end.lines().count() < 90, "{end}");
     status_json(&case.world(), NOW);
 }
 
 #[test]
-fn large_lists_graphs_and_gates() {
+fn lists_graphs_and_conditions_handle_ten_thousand_nodes() {
     let mut case = large();
-    settle(&mut case);
+    make_healthy(&mut case);
     let world = case.world();
-    for subject in Subject::ALL {
+    for subject in ListKind::ALL {
         let text = get_text(subject, &world, &Filter::default(), &opts(120));
         let expected = match subject {
-            Subject::Nodes => 10_001,
-            Subject::Checks => 1 + 5 * 4 + 9_990 * 2 + 5 * 3,
-            Subject::Resources => 10_003,
+            ListKind::Nodes => 10_001,
+            ListKind::Checks => 1 + 5 * 4 + 9_990 * 2 + 5 * 3,
+            ListKind::Resources => 10_003,
             _ => text.lines().count().min(60),
         };
         assert_eq!(text.lines().count(), expected, "{subject}");
     }
     let svg = graph_text(&case.desired, &case.stack, GraphFormat::Svg);
     assert!(svg.len() < 20_000);
-    assert!(Gate::Healthy.evaluate(&case.desired, &case.observed, NOW).open);
+    assert!(WaitCondition::Healthy.evaluate(&case.desired, &case.observed, NOW).met);
 }

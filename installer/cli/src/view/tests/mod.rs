@@ -1,4 +1,4 @@
-//! Every view of a small cluster word by word, of an empty one, of a hostile one and of a large one.
+//! Tests of the views with a small, an empty, a malicious and a large cluster.
 
 mod conditions;
 mod fixtures;

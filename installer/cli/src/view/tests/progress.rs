@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use castrum_engine::events::Listener as _;
 use castrum_model::names::Timestamp;
-use castrum_planner::event::What;
+use castrum_planner::event::EventKind;
 use castrum_planner::plan::StepId;
 use indicatif::{ProgressDrawTarget, TermLike};
 use insta::assert_snapshot;
@@ -105,7 +105,7 @@ impl Terminal {
         Self { width, rows: vec![String::new()], at: 0 }
     }
 
-    fn take(&mut self, text: &str) {
+    fn feed(&mut self, text: &str) {
         let mut chars = text.chars();
         while let Some(char) = chars.next() {
             match char {
@@ -116,10 +116,10 @@ impl Terminal {
                     }
                 }
                 '\r' => assert!(chars.as_str().starts_with("\u{1b}[2K"), "text would be overwritten"),
-                '\u{1b}' => self.obey(&mut chars),
+                '\u{1b}' => self.apply_escape(&mut chars),
                 char => {
                     if self.rows[self.at].chars().count() == self.width {
-                        self.take("\n");
+                        self.feed("\n");
                     }
                     self.rows[self.at].push(char);
                 }
@@ -127,7 +127,7 @@ impl Terminal {
         }
     }
 
-    fn obey(&mut self, chars: &mut std::str::Chars<'_>) {
+    fn apply_escape(&mut self, chars: &mut std::str::Chars<'_>) {
         assert_eq!(chars.next(), Some('['));
         let mut count = String::new();
         for char in chars {
@@ -161,9 +161,9 @@ impl Terminal {
     fn narrow(&mut self, width: usize) {
         let old = std::mem::replace(self, Self::new(width));
         for (at, row) in old.rows[..=old.at].iter().enumerate() {
-            self.take(row);
+            self.feed(row);
             if at < old.at && row.chars().count() < old.width {
-                self.take("\n");
+                self.feed("\n");
             }
         }
     }
@@ -178,41 +178,42 @@ impl Terminal {
 /// What a terminal shows after each event.
 fn frames(width: usize) -> Vec<String> {
     let (out, mut screen) = screen(true, width);
-    let (mut terminal, mut seen, mut frames) = (Terminal::new(width), 0, Vec::new());
+    let (mut terminal, mut consumed, mut frames) = (Terminal::new(width), 0, Vec::new());
     for event in apply_events() {
-        screen.hear(&event);
+        screen.on_event(&event);
         let text = out.text();
-        terminal.take(&text[seen..]);
-        seen = text.len();
+        terminal.feed(&text[consumed..]);
+        consumed = text.len();
         frames.push(terminal.shown());
     }
     frames
 }
 
 #[test]
-fn a_run_on_a_terminal() {
+fn terminal_shows_progress_while_uploading_waiting_and_at_the_end() {
     let frames = frames(100);
     let during =
-        apply_events().iter().position(|event| matches!(event.what, What::StepProgress { .. })).unwrap();
-    assert_snapshot!("screen_while_filling", frames[during]);
-    let waits = apply_events().iter().position(|event| matches!(event.what, What::Waiting { .. })).unwrap();
+        apply_events().iter().position(|event| matches!(event.kind, EventKind::StepProgress { .. })).unwrap();
+    assert_snapshot!("screen_while_uploading", frames[during]);
+    let waits =
+        apply_events().iter().position(|event| matches!(event.kind, EventKind::Waiting { .. })).unwrap();
     assert_snapshot!("screen_while_waiting", frames[waits]);
     assert_snapshot!("screen_at_the_end", frames.last().unwrap());
 }
 
 #[test]
-fn nothing_of_the_area_is_left_behind_at_any_width() {
+fn status_lines_are_erased_at_any_width() {
     for width in [1, 5, 20, 33, 60, 200] {
         let end = frames(width).pop().unwrap();
-        assert!(!end.contains("heard |") && !end.contains("under way"), "width {width}:\n{end}");
+        assert!(!end.contains("reachable |") && !end.contains("in progress"), "width {width}:\n{end}");
     }
 }
 
 #[test]
-fn a_window_that_becomes_narrower_leaves_nothing_behind() {
+fn status_lines_are_erased_after_the_window_shrinks() {
     let width = Arc::new(AtomicUsize::new(120));
     let (out, mut screen) = resizable_screen(true, Arc::clone(&width), 6);
-    let (mut terminal, mut seen) = (Terminal::new(120), 0);
+    let (mut terminal, mut consumed) = (Terminal::new(120), 0);
     let events = apply_events();
     let half = events.len() / 2;
     for (count, event) in events.iter().enumerate() {
@@ -220,29 +221,32 @@ fn a_window_that_becomes_narrower_leaves_nothing_behind() {
             width.store(30, Ordering::Relaxed);
             terminal.narrow(30);
         }
-        screen.hear(event);
+        screen.on_event(event);
         let text = out.text();
-        terminal.take(&text[seen..]);
-        seen = text.len();
+        terminal.feed(&text[consumed..]);
+        consumed = text.len();
     }
-    assert!(!terminal.shown().contains(" under way"), "{}", terminal.shown());
+    assert!(!terminal.shown().contains(" in progress"), "{}", terminal.shown());
     let visible = |text: &str| text.split_whitespace().collect::<String>();
     assert_eq!(visible(&terminal.shown()), visible(&frames(120).pop().unwrap()), "only the status is erased");
 }
 
 #[test]
-fn what_is_dropped_in_the_middle_leaves_a_clean_terminal() {
+fn dropping_the_screen_mid_run_leaves_a_clean_terminal() {
     let (out, mut screen) = screen(true, 80);
     for event in &apply_events()[..20] {
-        screen.hear(event);
+        screen.on_event(event);
     }
     screen.line("a warning\u{1b}[2J");
     screen.tick(Timestamp(T + 60_000));
     drop(screen);
     let mut terminal = Terminal::new(80);
-    terminal.take(&out.text());
+    terminal.feed(&out.text());
     let shown = terminal.shown();
-    assert!(shown.contains("a warning") && !shown.contains(" heard |") && shown.ends_with('\n'), "{shown}");
+    assert!(
+        shown.contains("a warning") && !shown.contains(" reachable |") && shown.ends_with('\n'),
+        "{shown}"
+    );
     assert!(terminal.rows.iter().all(|row| !row.ends_with(' ')), "printed lines are not padded");
     assert!(!out.text().contains("\u{1b}[?25"), "the cursor is never hidden");
 }
@@ -251,7 +255,7 @@ fn what_is_dropped_in_the_middle_leaves_a_clean_terminal() {
 fn a_log_has_plain_lines_and_heartbeats() {
     let (out, mut screen) = screen(false, 80);
     for event in apply_events() {
-        screen.hear(&event);
+        screen.on_event(&event);
     }
     screen.tick(Timestamp(T));
     drop(screen);
@@ -259,12 +263,12 @@ fn a_log_has_plain_lines_and_heartbeats() {
 }
 
 #[test]
-fn programs_get_every_event() {
+fn json_screen_prints_every_event() {
     let out = Out::default();
     let mut screen = JsonScreen::new(Box::new(out.clone()));
     let events = apply_events();
     for event in &events {
-        screen.hear(event);
+        screen.on_event(event);
     }
     let back: Vec<castrum_planner::event::Event> =
         out.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -275,20 +279,20 @@ fn programs_get_every_event() {
 fn many_nodes_do_not_flood_the_screen() {
     let (out, mut screen) = resizable_screen(false, Arc::new(80.into()), 10_000);
     for number in 1..=10_000 {
-        screen.hear(&at(number, What::NodeHeard { node: node(&format!("agents-{number}")) }));
+        screen.on_event(&at(number, EventKind::NodeReachable { node: node(&format!("agents-{number}")) }));
     }
-    screen.hear(&waiting(20_000));
+    screen.on_event(&waiting(20_000));
     assert!(out.text().lines().count() < 10, "{}", out.text());
-    assert!(out.text().contains("10000/10000 heard"), "{}", out.text());
+    assert!(out.text().contains("10000/10000 reachable"), "{}", out.text());
 }
 
 #[test]
-fn what_is_tried_again_is_told_when_it_does_not_work_for_long() {
+fn retried_failures_are_printed_only_after_a_delay() {
     let (out, mut screen) = screen(false, 80);
     let mut failed = |ms: u64, again: bool| {
         let retry_at = again.then_some(Timestamp(T + ms + 500));
         let (id, message) = (StepId::Enroll { node: node("masters-1") }, "connection refused".to_owned());
-        screen.hear(&at(ms, What::StepFailed { id, message, hint: None, retry_at }));
+        screen.on_event(&at(ms, EventKind::StepFailed { id, message, hint: None, retry_at }));
         out.text().lines().count()
     };
     assert_eq!([failed(0, true), failed(1_000, true), failed(14_000, true)], [0, 0, 0]);

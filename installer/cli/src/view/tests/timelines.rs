@@ -1,10 +1,11 @@
-//! Time lines of a run that ended, of one that was killed, and of one of many nodes.
+//! Timeline tests for a finished run, a killed run and a run with many nodes.
 
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
-use castrum_planner::event::{EVENT_FORMAT, Event, What};
+use castrum_planner::event::{EVENT_FORMAT, Event, EventKind};
 use castrum_planner::plan::{
-    Area, Blocked, Debt, FailureReason, Gate, Progress, StepId, StepReason, Subject, WaitReason,
+    Blocked, Condition, FailureArea, FailureReason, PlanFailure, Progress, StepId, StepReason, Subject,
+    WaitReason,
 };
 use insta::assert_snapshot;
 
@@ -12,8 +13,8 @@ use super::fixtures::{T, component, node, opts, small};
 use crate::view::style::json_text;
 use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
 
-pub(super) fn at(ms: u64, what: What) -> Event {
-    Event { format_version: EVENT_FORMAT, at: Timestamp(T + ms), run: "r1".to_owned(), what }
+pub(super) fn at(ms: u64, kind: EventKind) -> Event {
+    Event { format_version: EVENT_FORMAT, at: Timestamp(T + ms), run: "r1".to_owned(), kind }
 }
 
 fn ensure(path: &str) -> StepId {
@@ -21,29 +22,34 @@ fn ensure(path: &str) -> StepId {
 }
 
 fn begin(ms: u64, id: StepId) -> Event {
-    at(ms, What::StepStarted { id, reason: StepReason::Missing })
+    at(ms, EventKind::StepStarted { id, reason: StepReason::Missing })
 }
 
 fn done(ms: u64, id: StepId) -> Event {
-    at(ms, What::StepDone { id, outcome: "created".to_owned() })
+    at(ms, EventKind::StepDone { id, outcome: "created".to_owned() })
 }
 
-pub(super) fn phase(ms: u64, of: &str, name: &str, phase: Phase) -> Event {
-    at(ms, What::ComponentPhase { node: node(of), component: component(name), phase, note: None })
+pub(super) fn phase(ms: u64, node_name: &str, name: &str, phase: Phase) -> Event {
+    at(ms, EventKind::ComponentPhase { node: node(node_name), component: component(name), phase, note: None })
 }
 
-/// A component from being fetched to being healthy.
-fn component_run(from: u64, of: &str, name: &str) -> Vec<Event> {
+/// Returns the phase events of a component, from fetching to healthy.
+fn component_run(from: u64, node_name: &str, name: &str) -> Vec<Event> {
     let phases = [Phase::Fetching, Phase::Preparing, Phase::Starting, Phase::Settling, Phase::Healthy];
-    phases.into_iter().zip(0..).map(|(step, count)| phase(from + count * 800, of, name, step)).collect()
+    phases
+        .into_iter()
+        .zip(0..)
+        .map(|(step, count)| phase(from + count * 800, node_name, name, step))
+        .collect()
 }
 
-/// An apply of the small cluster: agents-2 does not come, one step fails once.
+/// Returns the events of an `apply` of the small cluster, in which agents-2 never joins and one step fails
+/// once.
 pub(super) fn apply_events() -> Vec<Event> {
     let cluster = "0123456789ab".parse().unwrap();
     let mut events = vec![
-        at(0, What::RunStarted { verb: "apply".to_owned(), cluster }),
-        at(100, What::Looked { resources: 0, heard: 0, blind: 0 }),
+        at(0, EventKind::RunStarted { command: "apply".to_owned(), cluster }),
+        at(100, EventKind::Refreshed { resources: 0, reachable: 0, unobserved: 0 }),
         begin(150, ensure("here/image/debian-12")),
         begin(150, ensure("here/network/nodes")),
         done(400, ensure("here/network/nodes")),
@@ -57,10 +63,10 @@ pub(super) fn apply_events() -> Vec<Event> {
         if name.starts_with('m') {
             events.push(begin(4_600, StepId::Enroll { node: node(name) }));
             events.push(done(7_200, StepId::Enroll { node: node(name) }));
-            events.push(at(7_300, What::NodeAdmitted { node: node(name) }));
-            events.push(at(7_900, What::NodeHeard { node: node(name) }));
+            events.push(at(7_300, EventKind::NodeJoined { node: node(name) }));
+            events.push(at(7_900, EventKind::NodeReachable { node: node(name) }));
         } else if name != "agents-2" {
-            events.push(at(12_000, What::NodeHeard { node: node(name) }));
+            events.push(at(12_000, EventKind::NodeReachable { node: node(name) }));
         }
         if name == "agents-1" {
             let message = "connection reset".to_owned();
@@ -68,14 +74,14 @@ pub(super) fn apply_events() -> Vec<Event> {
             let id = StepId::Publish { node: node("agents-1"), generation: 1 };
             events.push(at(
                 9_000,
-                What::StepFailed { id, message, hint: Some("look at it".to_owned()), retry_at },
+                EventKind::StepFailed { id, message, hint: Some("check the network".to_owned()), retry_at },
             ));
         }
     }
-    events.push(begin(8_000, StepId::Fill { node: node("masters-1") }));
-    let id = StepId::Fill { node: node("masters-1") };
-    events.push(at(9_000, What::StepProgress { id, done: 40 << 20, total: 80 << 20 }));
-    events.push(done(10_000, StepId::Fill { node: node("masters-1") }));
+    events.push(begin(8_000, StepId::Upload { node: node("masters-1") }));
+    let id = StepId::Upload { node: node("masters-1") };
+    events.push(at(9_000, EventKind::StepProgress { id, done: 40 << 20, total: 80 << 20 }));
+    events.push(done(10_000, StepId::Upload { node: node("masters-1") }));
     for name in ["masters-1", "masters-2", "masters-3"] {
         events.push(begin(10_050, StepId::Publish { node: node(name), generation: 1 }));
         events.push(done(10_100, StepId::Publish { node: node(name), generation: 1 }));
@@ -89,17 +95,17 @@ pub(super) fn apply_events() -> Vec<Event> {
     }
     events.extend(component_run(20_800, "public-1", "edge"));
     events.push(waiting(20_000));
-    let debt = Debt {
+    let failure = PlanFailure {
         subject: Subject::Node { node: node("agents-2") },
         reason: FailureReason::MachinePaused,
         since: Timestamp(T + 6_000),
-        area: Area::Boot,
+        area: FailureArea::Boot,
     };
-    events.push(at(21_000, What::SetAside { debt: debt.clone() }));
-    events.push(at(24_100, What::Notice { text: "the edge answers".to_owned() }));
+    events.push(at(21_000, EventKind::MarkedFailed { failure: failure.clone() }));
+    events.push(at(24_100, EventKind::Notice { text: "the edge is responding".to_owned() }));
     events.push(at(
         24_200,
-        What::RunFinished { progress: Some(Progress::Partial), debt: vec![debt], code: 30 },
+        EventKind::RunFinished { progress: Some(Progress::Partial), failures: vec![failure], code: 30 },
     ));
     events.sort_by_key(|event| event.at);
     events
@@ -109,13 +115,13 @@ pub(super) fn waiting(ms: u64) -> Event {
     let blocked = ["agents-1", "public-1"].map(|name| Blocked {
         subject: Subject::Component { component: component("swarm"), node: node(name) },
         waits_for: WaitReason::Checks { component: component("swarm") },
-        gate: Gate::Agent { again: false },
+        condition: Condition::Agent { reconnect: false },
         since: Timestamp(T + 17_500),
         last_seen: "swarm starting".to_owned(),
         node: Some(node(name)),
-        by_debt: false,
+        stalled: false,
     });
-    at(ms, What::Waiting { blocked: blocked.into() })
+    at(ms, EventKind::Waiting { blocked: blocked.into() })
 }
 
 #[test]
@@ -128,7 +134,7 @@ fn a_run_that_ended() {
 }
 
 #[test]
-fn the_chain_follows_what_is_required() {
+fn critical_path_follows_dependencies() {
     let case = small();
     let timeline = timeline(&apply_events(), Some(&case.stack)).unwrap();
     let labels: Vec<_> = timeline.critical.iter().map(|link| timeline.span(link).1.label.clone()).collect();
@@ -136,8 +142,8 @@ fn the_chain_follows_what_is_required() {
     assert_eq!(labels.first().map(String::as_str), Some("ensure here/image/debian-12"));
     let at = |name: &str| labels.iter().position(|label| label == name).unwrap();
     assert!(
-        at("machine") < at("fill")
-            && at("fill") < at("store")
+        at("machine") < at("upload to")
+            && at("upload to") < at("store")
             && at("store") < at("swarm")
             && at("swarm") < at("edge")
     );
@@ -149,12 +155,12 @@ fn a_run_that_was_killed() {
     let timeline = timeline(&events, None).unwrap();
     assert_eq!(timeline.code, None);
     assert_snapshot!(timeline_text(&timeline, &opts(100)));
-    assert!(timeline_svg(&timeline).contains("it was killed"));
+    assert!(timeline_svg(&timeline).contains("killed or still running"));
     assert_eq!(timeline_json(&timeline)["finished"], false);
 }
 
 #[test]
-fn every_beginning_of_a_run_can_be_drawn() {
+fn every_prefix_of_a_run_can_be_drawn() {
     let events = apply_events();
     assert!(timeline(&[], None).is_none());
     for count in 1..events.len() {
@@ -168,12 +174,12 @@ fn every_beginning_of_a_run_can_be_drawn() {
 
 #[test]
 fn many_nodes_share_rows() {
-    let mut events = vec![at(0, What::Interrupted)];
+    let mut events = vec![at(0, EventKind::Interrupted)];
     for number in 1..=1000 {
         let name = format!("agents-{number}");
         events.push(begin(10, ensure(&format!("here/machine/{name}"))));
         events.push(done(1_000 + number, ensure(&format!("here/machine/{name}"))));
-        events.push(at(3_000 + number, What::NodeHeard { node: node(&name) }));
+        events.push(at(3_000 + number, EventKind::NodeReachable { node: node(&name) }));
         events.extend(component_run(4_000 + number, &name, "engine"));
     }
     let timeline = timeline(&events, None).unwrap();

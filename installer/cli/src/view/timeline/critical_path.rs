@@ -1,7 +1,7 @@
 //! Finds the critical path of a run by following dependencies backwards from the last span.
 //!
-//! Events do not say why something began when it did. What a span can have waited for is known by its kind, though,
-//! and it began right after the last of those ended.
+//! Events do not record why a span started. The span's kind determines its possible dependencies, and the one
+//! that ended last is taken as the cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,80 +9,82 @@ use castrum_config::stack::Stack;
 use castrum_model::names::Timestamp;
 use castrum_planner::plan::StepId;
 
-use super::{Close, Kind, Lane, Link, Span, Timeline};
+use super::{Kind, Lane, Link, Span, SpanOutcome, Timeline};
 
-/// Clocks of listeners and of steps that end together may differ by this.
+/// The tolerance for timestamps of events that happen at the same time.
 const SLACK_MS: u64 = 60;
-/// No chain of a real run is longer.
-const LONGEST: usize = 200;
+/// An upper bound on the length of the critical path.
+const MAX_PATH_LEN: usize = 200;
 
-type Place = (usize, usize);
+type SpanIndex = (usize, usize);
 
-/// All spans, by when they ended: what a span waited for is the last that ended before it began.
-struct Ended<'a> {
+/// All completed spans, indexed by end time.
+struct CompletedSpans<'a> {
     timeline: &'a Timeline,
     stack: Option<&'a Stack>,
-    by_end: BTreeMap<Timestamp, Vec<Place>>,
+    by_end: BTreeMap<Timestamp, Vec<SpanIndex>>,
 }
 
 pub(super) fn chain(timeline: &Timeline, stack: Option<&Stack>) -> Vec<Link> {
-    let mut ended = Ended { timeline, stack, by_end: BTreeMap::new() };
+    let mut ended = CompletedSpans { timeline, stack, by_end: BTreeMap::new() };
     for (at, lane) in timeline.lanes.iter().enumerate() {
-        for (place, span) in lane.spans.iter().enumerate().filter(|(_, span)| span.close == Close::Done) {
-            ended.by_end.entry(span.end).or_default().push((at, place));
+        for (index, span) in
+            lane.spans.iter().enumerate().filter(|(_, span)| span.outcome == SpanOutcome::Done)
+        {
+            ended.by_end.entry(span.end).or_default().push((at, index));
         }
     }
-    let mut places: Vec<Place> = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut indexes: Vec<SpanIndex> = Vec::new();
+    let mut visited = BTreeSet::new();
     let mut next = ended.last();
-    while let Some(place) = next {
-        if !seen.insert(place) || places.len() >= LONGEST {
+    while let Some(index) = next {
+        if !visited.insert(index) || indexes.len() >= MAX_PATH_LEN {
             break;
         }
-        places.push(place);
-        next = ended.before(place);
+        indexes.push(index);
+        next = ended.before(index);
     }
-    places.reverse();
-    links(timeline, &places)
+    indexes.reverse();
+    links(timeline, &indexes)
 }
 
-fn links(timeline: &Timeline, places: &[Place]) -> Vec<Link> {
+fn links(timeline: &Timeline, indexes: &[SpanIndex]) -> Vec<Link> {
     let mut reached = timeline.started;
-    let link = |&(lane, span): &Place| {
-        let of = &timeline.lanes[lane].spans[span];
-        let idle = of.start.since(reached);
-        reached = reached.max(of.end);
+    let link = |&(lane, span): &SpanIndex| {
+        let current = &timeline.lanes[lane].spans[span];
+        let idle = current.start.since(reached);
+        reached = reached.max(current.end);
         Link { lane, span, idle }
     };
-    places.iter().map(link).collect()
+    indexes.iter().map(link).collect()
 }
 
-impl Ended<'_> {
-    fn at(&self, place: Place) -> (&Lane, &Span) {
-        let (lane, span) = place;
+impl CompletedSpans<'_> {
+    fn at(&self, index: SpanIndex) -> (&Lane, &Span) {
+        let (lane, span) = index;
         (&self.timeline.lanes[lane], &self.timeline.lanes[lane].spans[span])
     }
 
-    /// What ended last. Components and boots come before steps that end with them.
-    fn last(&self) -> Option<Place> {
-        let (_, places) = self.by_end.iter().next_back()?;
-        places.iter().copied().max_by_key(|place| self.at(*place).1.kind)
+    /// Returns the span that ended last. Ties go to the greatest span kind, so components win.
+    fn last(&self) -> Option<SpanIndex> {
+        let (_, indexes) = self.by_end.iter().next_back()?;
+        indexes.iter().copied().max_by_key(|index| self.at(*index).1.kind)
     }
 
-    /// What a span waited for: the last thing to end of those that it can have waited for.
-    fn before(&self, place: Place) -> Option<Place> {
-        let (lane, span) = self.at(place);
+    /// Returns the latest-ending span that the span at `index` may have waited for.
+    fn before(&self, index: SpanIndex) -> Option<SpanIndex> {
+        let (lane, span) = self.at(index);
         let until = Timestamp(span.start.0.saturating_add(SLACK_MS));
-        for (_, places) in self.by_end.range(..=until).rev() {
-            let fits = |other: &&Place| {
-                let (of, candidate) = self.at(**other);
-                **other != place
+        for (_, indexes) in self.by_end.range(..=until).rev() {
+            let fits = |other: &&SpanIndex| {
+                let (other_lane, candidate) = self.at(**other);
+                **other != index
                     && candidate.start < span.start.max(Timestamp(1))
-                    && self.waits(lane, span, of, candidate)
+                    && self.may_depend_on(lane, span, other_lane, candidate)
             };
-            let best = places.iter().filter(fits).max_by_key(|other| {
-                let (of, candidate) = self.at(**other);
-                (of.name == lane.name, candidate.length())
+            let best = indexes.iter().filter(fits).max_by_key(|other| {
+                let (other_lane, candidate) = self.at(**other);
+                (other_lane.name == lane.name, candidate.length())
             });
             if let Some(found) = best {
                 return Some(*found);
@@ -92,18 +94,19 @@ impl Ended<'_> {
     }
 
     /// Whether `span` can have waited for `other`.
-    fn waits(&self, lane: &Lane, span: &Span, of: &Lane, other: &Span) -> bool {
-        let same = lane.name == of.name;
+    fn may_depend_on(&self, lane: &Lane, span: &Span, other_lane: &Lane, other: &Span) -> bool {
+        let same = lane.name == other_lane.name;
         match span.kind {
-            // Foundations, and masters' machines whose addresses boot data names.
-            Kind::Machine => matches!(other.kind, Kind::Machine) || of.name.is_empty(),
+            // A machine waits for shared resources, and for the master machines whose addresses are in its
+            // user data.
+            Kind::Machine => matches!(other.kind, Kind::Machine) || other_lane.name.is_empty(),
             Kind::Boot => same && other.kind != Kind::Component,
             Kind::Step if matches!(span.step, Some(StepId::Enroll { .. })) => {
-                same && other.kind != Kind::Component || of.name.is_empty()
+                same && other.kind != Kind::Component || other_lane.name.is_empty()
             }
-            Kind::Step if matches!(span.step, Some(StepId::Ensure { .. })) => of.name.is_empty(),
+            Kind::Step if matches!(span.step, Some(StepId::Ensure { .. })) => other_lane.name.is_empty(),
             Kind::Step => true,
-            // A component comes with a manifest, and the manifest with what opened it.
+            // A component waits for its manifest, which in turn waits for the component's dependencies.
             Kind::Component if same => match other.kind {
                 Kind::Component => self.requires(&span.label, &other.label),
                 _ => true,
@@ -115,7 +118,7 @@ impl Ended<'_> {
         }
     }
 
-    /// What is founded on one node is joined by the others after that.
+    /// Whether other nodes join the component after one node has bootstrapped it.
     fn has_membership(&self, name: &str) -> bool {
         let component = self.stack.and_then(|stack| stack.components.get(name));
         component.is_some_and(|component| component.membership.is_some())

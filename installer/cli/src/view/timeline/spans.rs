@@ -5,22 +5,22 @@ use std::collections::BTreeMap;
 use castrum_engine::text::clean;
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
-use castrum_planner::event::{Event, What};
+use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::StepId;
 
-use super::{Close, Kind, Lane, Span, Timeline};
+use super::{Kind, Lane, Span, SpanOutcome, Timeline};
 use crate::view::names::natural;
 
-/// What is open while events are read.
+/// Tracks the open spans while reading events.
 #[derive(Default)]
 struct Reader {
     lanes: BTreeMap<String, Vec<Span>>,
-    /// Steps that have begun: their lane and place in it.
+    /// The started steps, with their lane and span index.
     steps: BTreeMap<StepId, (String, usize)>,
-    /// Components that are not healthy yet: their place in the lane.
+    /// The components that are not healthy yet, with their span index.
     components: BTreeMap<(String, String), usize>,
-    /// When each node's machine was made, or the agent was brought to it: its boot begins then.
-    made: BTreeMap<String, Timestamp>,
+    /// The start of each node's boot: when its machine was created or its agent was installed.
+    boot_started: BTreeMap<String, Timestamp>,
 }
 
 pub(super) fn read(events: &[Event]) -> Option<Timeline> {
@@ -29,10 +29,10 @@ pub(super) fn read(events: &[Event]) -> Option<Timeline> {
     let mut reader = Reader::default();
     let (mut verb, mut code) = (String::from("run"), None);
     for event in events {
-        match &event.what {
-            What::RunStarted { verb: of, .. } => verb = clean(of),
-            What::RunFinished { code: ended, .. } => code = Some(*ended),
-            what => reader.take(what, event.at),
+        match &event.kind {
+            EventKind::RunStarted { command: name, .. } => verb = clean(name),
+            EventKind::RunFinished { code: ended, .. } => code = Some(*ended),
+            kind => reader.record(kind, event.at),
         }
     }
     Some(Timeline {
@@ -47,13 +47,13 @@ pub(super) fn read(events: &[Event]) -> Option<Timeline> {
 }
 
 impl Reader {
-    fn take(&mut self, what: &What, at: Timestamp) {
-        match what {
-            What::StepStarted { id, .. } => self.begin(id, at),
-            What::StepDone { id, .. } => self.end(id, at, Close::Done),
-            What::StepFailed { id, .. } => self.end(id, at, Close::Failed),
-            What::NodeHeard { node } => self.heard(node.as_str(), at),
-            What::ComponentPhase { node, component, phase, .. } => {
+    fn record(&mut self, kind: &EventKind, at: Timestamp) {
+        match kind {
+            EventKind::StepStarted { id, .. } => self.begin(id, at),
+            EventKind::StepDone { id, .. } => self.end(id, at, SpanOutcome::Done),
+            EventKind::StepFailed { id, .. } => self.end(id, at, SpanOutcome::Failed),
+            EventKind::NodeReachable { node } => self.end_boot(node.as_str(), at),
+            EventKind::ComponentPhase { node, component, phase, .. } => {
                 self.phase(node.as_str(), component.as_str(), *phase, at);
             }
             _ => {}
@@ -63,7 +63,7 @@ impl Reader {
     fn push(&mut self, lane: &str, kind: Kind, label: String, start: Timestamp, end: Timestamp) -> usize {
         let spans = self.lanes.entry(lane.to_owned()).or_default();
         let phases = Vec::new();
-        spans.push(Span { kind, label, step: None, start, end, close: Close::Open, phases });
+        spans.push(Span { kind, label, step: None, start, end, outcome: SpanOutcome::Open, phases });
         spans.len() - 1
     }
 
@@ -76,66 +76,66 @@ impl Reader {
             StepId::Remove { .. } => (Kind::Step, clean(&id.to_string())),
             _ => (Kind::Step, clean(id.describe("").trim_end())),
         };
-        let place = self.push(&lane, kind, label, at, at);
+        let index = self.push(&lane, kind, label, at, at);
         if let Some(spans) = self.lanes.get_mut(&lane) {
-            spans[place].step = Some(id.clone());
+            spans[index].step = Some(id.clone());
         }
-        self.steps.insert(id.clone(), (lane, place));
+        self.steps.insert(id.clone(), (lane, index));
     }
 
-    fn end(&mut self, id: &StepId, at: Timestamp, close: Close) {
-        let Some((lane, place)) = self.steps.remove(id) else { return };
-        let Some(span) = self.lanes.get_mut(&lane).and_then(|spans| spans.get_mut(place)) else { return };
-        (span.end, span.close) = (at, close);
-        let begun = matches!(close, Close::Done)
+    fn end(&mut self, id: &StepId, at: Timestamp, outcome: SpanOutcome) {
+        let Some((lane, index)) = self.steps.remove(id) else { return };
+        let Some(span) = self.lanes.get_mut(&lane).and_then(|spans| spans.get_mut(index)) else { return };
+        (span.end, span.outcome) = (at, outcome);
+        let begun = matches!(outcome, SpanOutcome::Done)
             && (span.kind == Kind::Machine || matches!(id, StepId::Enroll { .. }));
         if begun && !lane.is_empty() {
-            // Where the machine was made in this run, it boots from then on; else from when the agent was brought.
-            self.made.entry(lane).or_insert(at);
+            // The boot starts at machine creation if that happened in this run, and otherwise at enrollment.
+            self.boot_started.entry(lane).or_insert(at);
         }
     }
 
-    fn heard(&mut self, node: &str, at: Timestamp) {
-        let Some(made) = self.made.remove(node) else { return };
-        let place = self.push(node, Kind::Boot, "boot".to_owned(), made, at);
-        if let Some(span) = self.lanes.get_mut(node).and_then(|spans| spans.get_mut(place)) {
-            span.close = Close::Done;
+    fn end_boot(&mut self, node: &str, at: Timestamp) {
+        let Some(boot_started) = self.boot_started.remove(node) else { return };
+        let index = self.push(node, Kind::Boot, "boot".to_owned(), boot_started, at);
+        if let Some(span) = self.lanes.get_mut(node).and_then(|spans| spans.get_mut(index)) {
+            span.outcome = SpanOutcome::Done;
         }
     }
 
     fn phase(&mut self, node: &str, component: &str, phase: Phase, at: Timestamp) {
         let key = (node.to_owned(), component.to_owned());
         let known = self.components.get(&key).copied();
-        // What is healthy when it is first heard took no time in this run.
+        // A component that is already healthy in its first report gets no span.
         if known.is_none() && phase == Phase::Healthy {
             return;
         }
-        let place = known.unwrap_or_else(|| self.push(node, Kind::Component, component.to_owned(), at, at));
-        let Some(span) = self.lanes.get_mut(node).and_then(|spans| spans.get_mut(place)) else { return };
+        let index = known.unwrap_or_else(|| self.push(node, Kind::Component, component.to_owned(), at, at));
+        let Some(span) = self.lanes.get_mut(node).and_then(|spans| spans.get_mut(index)) else { return };
         span.phases.push((phase, at));
         span.end = at;
         if phase == Phase::Healthy {
-            span.close = Close::Done;
+            span.outcome = SpanOutcome::Done;
             self.components.remove(&key);
         } else {
-            self.components.insert(key, place);
+            self.components.insert(key, index);
         }
     }
 
-    /// What is still open ends with the run.
+    /// Ends all open spans at the end of the run and returns the sorted lanes.
     fn close(mut self, last: Timestamp) -> Vec<Lane> {
-        for (node, made) in std::mem::take(&mut self.made) {
+        for (node, boot_started) in std::mem::take(&mut self.boot_started) {
             let spans = self.lanes.get(&node);
             if !spans.is_some_and(|spans| spans.iter().any(|span| span.kind == Kind::Component)) {
-                self.push(&node, Kind::Boot, "boot".to_owned(), made, last);
+                self.push(&node, Kind::Boot, "boot".to_owned(), boot_started, last);
             }
         }
         let mut lanes: Vec<Lane> = self.lanes.into_iter().map(|(name, spans)| Lane { name, spans }).collect();
         for span in lanes.iter_mut().flat_map(|lane| &mut lane.spans) {
-            if span.close == Close::Open {
+            if span.outcome == SpanOutcome::Open {
                 span.end = last;
                 let failing = span.phases.last().is_some_and(|(phase, _)| *phase == Phase::Failing);
-                span.close = if failing { Close::Failed } else { Close::Open };
+                span.outcome = if failing { SpanOutcome::Failed } else { SpanOutcome::Open };
             }
         }
         let mut begun: BTreeMap<String, Timestamp> = BTreeMap::new();
@@ -144,7 +144,7 @@ impl Reader {
             let group = begun.entry(natural(&lane.name).0.to_owned()).or_insert(first);
             *group = (*group).min(first);
         }
-        // The cluster's own lane first, then groups as they begin.
+        // The cluster-wide lane comes first, then the groups by start time.
         lanes.sort_by(|a, b| {
             let key = |lane: &Lane| (!lane.name.is_empty(), begun.get(natural(&lane.name).0).copied());
             (key(a), natural(&a.name)).cmp(&(key(b), natural(&b.name)))

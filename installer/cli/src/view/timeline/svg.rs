@@ -8,7 +8,7 @@ use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use unicode_width::UnicodeWidthStr as _;
 
-use super::{Close, Kind, Lane, Span, Timeline};
+use super::{Kind, Lane, Span, SpanOutcome, Timeline};
 use crate::view::graph::xml;
 use crate::view::names::natural;
 use crate::view::style::duration;
@@ -35,11 +35,11 @@ const STYLE: &str = "\
 struct Row {
     label: String,
     indent: bool,
-    bars: Vec<Drawn>,
+    bars: Vec<SvgBar>,
 }
 
 /// A bar of a row.
-struct Drawn {
+struct SvgBar {
     class: &'static str,
     open: bool,
     from: Timestamp,
@@ -48,7 +48,7 @@ struct Drawn {
     critical: bool,
 }
 
-/// A time line, as a picture.
+/// Renders a timeline as SVG.
 pub fn timeline_svg(timeline: &Timeline) -> String {
     let rows = rows(timeline);
     let chain = chain_lines(timeline);
@@ -87,25 +87,25 @@ pub fn timeline_svg(timeline: &Timeline) -> String {
 
 fn description(timeline: &Timeline) -> String {
     let end = match timeline.code {
-        Some(code) => format!("ended with {code}"),
-        None => "has not ended: it was killed, or it still goes on".to_owned(),
+        Some(code) => format!("exit code {code}"),
+        None => "unfinished: killed or still running".to_owned(),
     };
-    format!("{} nodes, began at {}, {end}", timeline.nodes().count(), utc(timeline.started))
+    format!("{} nodes, started at {}, {end}", timeline.nodes().count(), utc(timeline.started))
 }
 
 fn chain_lines(timeline: &Timeline) -> Vec<String> {
     let line = |link| {
         let (lane, span): (&Lane, &Span) = timeline.span(link);
-        let place = if lane.name.is_empty() { String::new() } else { format!(" on {}", lane.name) };
+        let location = if lane.name.is_empty() { String::new() } else { format!(" on {}", lane.name) };
         format!(
-            "+{}  {}{place}, {}",
+            "+{}  {}{location}, {}",
             duration(span.start.since(timeline.started)),
             span.label,
             duration(span.length())
         )
     };
     let lines = timeline.critical.iter().map(line);
-    let head = (!timeline.critical.is_empty()).then(|| "What decided the end, in order:".to_owned());
+    let head = (!timeline.critical.is_empty()).then(|| "Critical path:".to_owned());
     head.into_iter().chain(lines).collect()
 }
 
@@ -121,7 +121,7 @@ fn rows(timeline: &Timeline) -> Vec<Row> {
     let mut rows = Vec::new();
     for (at, lane) in timeline.lanes.iter().enumerate() {
         let critical =
-            |place: usize| timeline.critical.iter().any(|link| (link.lane, link.span) == (at, place));
+            |index: usize| timeline.critical.iter().any(|link| (link.lane, link.span) == (at, index));
         rows.extend(lane_rows(lane, count <= DETAILED, &critical));
     }
     rows
@@ -133,13 +133,13 @@ fn group_row(name: &str, lanes: &[&Lane]) -> Row {
     Row { label: format!("{name} ({})", lanes.len()), indent: false, bars: summary(&all) }
 }
 
-/// A lane's machine, boot and components, each from the first to the last.
-fn summary(lane: &Lane) -> Vec<Drawn> {
+/// Returns one bar each for the extent of a lane's machine, boot and component spans.
+fn summary(lane: &Lane) -> Vec<SvgBar> {
     let kinds = [(Kind::Component, "all"), (Kind::Boot, "boot"), (Kind::Machine, "machine")];
     let bars = kinds.into_iter().filter_map(|(kind, class)| {
         let (from, to, open) = lane.extent(kind)?;
         let title = format!("{}: {} {}", lane.name, kind.as_str(), duration(to.since(from)));
-        Some(Drawn { class, open, from, to, title, critical: false })
+        Some(SvgBar { class, open, from, to, title, critical: false })
     });
     bars.collect()
 }
@@ -150,8 +150,8 @@ fn lane_rows(lane: &Lane, detailed: bool, critical: &dyn Fn(usize) -> bool) -> V
         return vec![Row { label, indent: false, bars: summary(lane) }];
     }
     let (mut first, mut rows) = (Row { label, indent: false, bars: Vec::new() }, Vec::new());
-    for (place, span) in lane.spans.iter().enumerate() {
-        let bars = bars(lane, span, critical(place));
+    for (index, span) in lane.spans.iter().enumerate() {
+        let bars = bars(lane, span, critical(index));
         if span.kind != Kind::Component {
             first.bars.extend(bars);
         } else if let Some(row) = rows.iter_mut().find(|row: &&mut Row| row.label == span.label) {
@@ -164,23 +164,23 @@ fn lane_rows(lane: &Lane, detailed: bool, critical: &dyn Fn(usize) -> bool) -> V
     rows
 }
 
-fn bars(lane: &Lane, span: &Span, critical: bool) -> Vec<Drawn> {
-    let open = span.close == Close::Open;
+fn bars(lane: &Lane, span: &Span, critical: bool) -> Vec<SvgBar> {
+    let open = span.outcome == SpanOutcome::Open;
     let name = if lane.name.is_empty() { String::new() } else { format!(" on {}", lane.name) };
     if span.kind != Kind::Component {
-        let class = match (span.close, span.kind) {
-            (Close::Failed, _) if lane.failed(span) => "fail",
+        let class = match (span.outcome, span.kind) {
+            (SpanOutcome::Failed, _) if lane.failed(span) => "fail",
             (_, Kind::Machine) => "machine",
             (_, Kind::Boot) => "boot",
             _ => "step",
         };
         let title = format!("{}{name}: {}", span.label, duration(span.length()));
-        return vec![Drawn { class, open, from: span.start, to: span.end, title, critical }];
+        return vec![SvgBar { class, open, from: span.start, to: span.end, title, critical }];
     }
     let ends = span.phases.iter().skip(1).map(|(_, at)| *at).chain([span.end]);
     let parts = span.phases.iter().zip(ends).filter(|((phase, _), _)| *phase != Phase::Healthy);
     parts
-        .map(|((phase, from), to)| Drawn {
+        .map(|((phase, from), to)| SvgBar {
             class: class(*phase),
             open,
             from: *from,
@@ -217,18 +217,18 @@ fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
     for bar in &row.bars {
         let (from, to) = (x(timeline, bar.from), x(timeline, bar.to));
         let open = if bar.open { " open" } else { "" };
-        // Steps lie within what they are for: they are drawn as a thin line at its foot.
+        // Steps overlap other spans, so they are drawn as a thin line at the bottom of the row.
         let (top, height) = if bar.class == "step" { (ROW - 6, 4) } else { (3, ROW - 6) };
         let (top, width) = (y + top, (to - from).max(2));
-        let place = format!("x=\"{from}\" y=\"{top}\" width=\"{width}\" height=\"{height}\"");
+        let geometry = format!("x=\"{from}\" y=\"{top}\" width=\"{width}\" height=\"{height}\"");
         let _ = writeln!(
             out,
-            "<rect class=\"{}{open}\" {place}><title>{}</title></rect>",
+            "<rect class=\"{}{open}\" {geometry}><title>{}</title></rect>",
             bar.class,
             xml(&bar.title)
         );
         if bar.critical {
-            let _ = writeln!(out, "<rect class=\"crit\" {place}/>");
+            let _ = writeln!(out, "<rect class=\"crit\" {geometry}/>");
         }
     }
 }
@@ -251,15 +251,15 @@ fn grid(out: &mut String, timeline: &Timeline, bottom: u64) {
 
 fn legend(out: &mut String) {
     let entries = [
-        ("machine", "machine made"),
-        ("boot", "boot until heard"),
+        ("machine", "create machine"),
+        ("boot", "boot until heartbeat"),
         ("step", "step"),
         ("fetch", "fetching"),
         ("prep", "preparing"),
         ("start", "starting, joining"),
         ("check", "checks until healthy"),
         ("fail", "failing"),
-        ("crit", "decided the end"),
+        ("crit", "critical path"),
     ];
     let mut x = 12;
     for (class, words) in entries {

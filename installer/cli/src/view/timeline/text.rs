@@ -7,7 +7,7 @@ use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use unicode_width::UnicodeWidthStr as _;
 
-use super::{Close, Kind, Lane, Span, Timeline};
+use super::{Kind, Lane, Span, SpanOutcome, Timeline};
 use crate::view::Opts;
 use crate::view::names::{natural, ranges};
 use crate::view::style::{Text, Tone, counted, duration, paint, wrap};
@@ -17,7 +17,7 @@ use crate::view::style::{Text, Tone, counted, duration, paint, wrap};
 pub(crate) enum Detail {
     /// One line for each node.
     Nodes,
-    /// And one for each of its components.
+    /// One line for each node and one for each of its components.
     Components,
 }
 
@@ -26,10 +26,10 @@ const DETAILED: usize = 12;
 /// With more nodes than this, those of a group share one line.
 const SINGLE: usize = 60;
 
-const LEGEND: &str = "m machine made  b boot until heard  = components  | healthy  > not ended";
+const LEGEND: &str = "m create machine  b boot until heartbeat  = components  | healthy  > unfinished";
 const PHASES: &str = "f fetching  p preparing  w waiting  s starting  j joining  c checks  x failing";
 
-/// A time line, for people.
+/// Renders a timeline as text.
 pub fn timeline_text(timeline: &Timeline, opts: &Opts) -> String {
     let mut text = Text::default();
     text.line(&headline(timeline, opts));
@@ -41,18 +41,18 @@ pub fn timeline_text(timeline: &Timeline, opts: &Opts) -> String {
     text.0
 }
 
-/// What run it was, how long it took and how it ended.
+/// Returns the headline: the run's id, duration and result.
 pub(crate) fn headline(timeline: &Timeline, opts: &Opts) -> String {
     let end = match timeline.code {
-        Some(0) => paint(opts.color, Tone::Good, "ended with 0"),
-        Some(code) => paint(opts.color, Tone::Bad, &format!("ended with {code}")),
-        None => paint(opts.color, Tone::Warn, "has not ended: it was killed, or it still goes on"),
+        Some(0) => paint(opts.color, Tone::Good, "exit code 0"),
+        Some(code) => paint(opts.color, Tone::Bad, &format!("exit code {code}")),
+        None => paint(opts.color, Tone::Warn, "unfinished: killed or still running"),
     };
     let (verb, run) = (&timeline.verb, &timeline.run);
     format!("{verb} {run} at {}: {}, {end}", utc(timeline.started), duration(timeline.total()))
 }
 
-/// A line with its name, its bar and how long it took.
+/// One chart line: a name, a bar and a duration.
 struct Bar {
     name: String,
     cells: Vec<char>,
@@ -60,17 +60,17 @@ struct Bar {
     bad: bool,
 }
 
-/// The bars of every lane, and what the letters mean.
+/// Renders the bars of every lane and the legend.
 pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
-    let room = if opts.width == 0 { 120 } else { opts.width.max(40) };
-    let usual = if timeline.nodes().count() > SINGLE { 24 } else { 18 }.min(room / 3);
-    let scale = Scale { timeline, cells: room.saturating_sub(usual + 12).max(10) };
+    let width = if opts.width == 0 { 120 } else { opts.width.max(40) };
+    let name_width = if timeline.nodes().count() > SINGLE { 24 } else { 18 }.min(width / 3);
+    let scale = Scale { timeline, cells: width.saturating_sub(name_width + 12).max(10) };
     let mut lines = Vec::new();
     if timeline.nodes().count() > SINGLE {
         lines.extend(groups(timeline).iter().map(|(name, lanes)| scale.group(name, lanes)));
     } else {
         for (_, lane) in timeline.nodes() {
-            lines.push(scale.node(lane, lane.is_bad()));
+            lines.push(scale.node(lane, lane.has_problem()));
             if detail == Detail::Components {
                 lines.extend(
                     lane.components().into_iter().map(|(label, spans)| scale.component(label, &spans)),
@@ -78,7 +78,7 @@ pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
             }
         }
     }
-    let names = lines.iter().map(|line| line.name.width()).fold(usual, usize::max);
+    let names = lines.iter().map(|line| line.name.width()).fold(name_width, usize::max);
     let mut text = Text::default();
     text.line(&scale.axis(names));
     for line in lines {
@@ -88,9 +88,9 @@ pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
         let tone = if line.bad { Tone::Bad } else { Tone::Plain };
         text.line(format!("{name}{pad} {}  {}", paint(opts.color, tone, &cells), line.took).trim_end());
     }
-    text.line(&paint(opts.color, Tone::Dim, &wrap(LEGEND, room, 0)));
+    text.line(&paint(opts.color, Tone::Dim, &wrap(LEGEND, width, 0)));
     if detail == Detail::Components {
-        text.line(&paint(opts.color, Tone::Dim, &wrap(PHASES, room, 0)));
+        text.line(&paint(opts.color, Tone::Dim, &wrap(PHASES, width, 0)));
     }
     text.0
 }
@@ -159,10 +159,10 @@ impl Scale<'_> {
     fn group(&self, name: &str, lanes: &[&Lane]) -> Bar {
         let spans = lanes.iter().flat_map(|lane| lane.spans.iter().cloned()).collect();
         let all = Lane { name: format!("{name} ({})", lanes.len()), spans };
-        self.node(&all, lanes.iter().any(|lane| lane.is_bad()))
+        self.node(&all, lanes.iter().any(|lane| lane.has_problem()))
     }
 
-    /// A component, which may have been changed again after it was healthy.
+    /// Draws a component's bar. A component has several spans if it was updated again after becoming healthy.
     fn component(&self, label: &str, spans: &[&Span]) -> Bar {
         let mut cells = self.blank();
         for span in spans {
@@ -172,10 +172,15 @@ impl Scale<'_> {
                     self.paint(&mut cells, *from, to, letter(*phase));
                 }
             }
-            self.paint(&mut cells, span.end, span.end, if span.close == Close::Done { '|' } else { '>' });
+            self.paint(
+                &mut cells,
+                span.end,
+                span.end,
+                if span.outcome == SpanOutcome::Done { '|' } else { '>' },
+            );
         }
         let took = spans.iter().map(|span| span.length()).sum();
-        let bad = spans.last().is_some_and(|span| span.close == Close::Failed);
+        let bad = spans.last().is_some_and(|span| span.outcome == SpanOutcome::Failed);
         Bar { name: format!("  {label}"), cells, took: duration(took), bad }
     }
 }
@@ -193,28 +198,28 @@ fn letter(phase: Phase) -> char {
     }
 }
 
-/// The chain that decided the end, and what was still open then.
+/// Renders the critical path and the nodes with failed or unfinished work.
 pub(crate) fn critical_lines(timeline: &Timeline, opts: &Opts) -> String {
     let mut text = Text::default();
     if !timeline.critical.is_empty() {
-        text.line(&paint(opts.color, Tone::Bold, "What decided the end, in order:"));
+        text.line(&paint(opts.color, Tone::Bold, "Critical path:"));
     }
     for link in &timeline.critical {
         let (lane, span) = timeline.span(link);
-        let place = if lane.name.is_empty() { String::new() } else { format!(" on {}", lane.name) };
+        let location = if lane.name.is_empty() { String::new() } else { format!(" on {}", lane.name) };
         let idle = if link.idle >= 1000 {
             format!(", after {} of waiting", duration(link.idle))
         } else {
             String::new()
         };
         let at = format!("+{}", duration(span.start.since(timeline.started)));
-        let row = format!("{at:>9}  {:>7}  {}{place}{idle}", duration(span.length()), span.label);
+        let row = format!("{at:>9}  {:>7}  {}{location}{idle}", duration(span.length()), span.label);
         text.line(&wrap(&row, opts.width, 20));
     }
-    let open: Vec<_> = timeline.nodes().filter(|(_, lane)| lane.is_bad()).collect();
+    let open: Vec<_> = timeline.nodes().filter(|(_, lane)| lane.has_problem()).collect();
     if !open.is_empty() {
         let names = ranges(open.iter().map(|(_, lane)| lane.name.as_str()), opts.limit(6));
-        let line = format!("{} with something that did not end well: {names}", counted(open.len(), "node"));
+        let line = format!("{} with failed or unfinished work: {names}", counted(open.len(), "node"));
         text.line(&paint(opts.color, Tone::Warn, &wrap(&line, opts.width, 2)));
     }
     text.0

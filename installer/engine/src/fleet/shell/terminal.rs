@@ -1,4 +1,4 @@
-//! This side's terminal: its size, its raw mode, and what is typed, read so that reading can be stopped.
+//! The local terminal: its size, raw mode and cancellable input.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,10 +11,10 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::sync::mpsc;
 
-/// As much as a person pastes at once.
-const PIECE: usize = 16 * 1024;
+/// The size of the read buffer, which fits a large paste.
+const BUFFER_SIZE: usize = 16 * 1024;
 
-/// The size of the terminal behind `fd`; 80 by 24 for what is none.
+/// Returns the size of the terminal behind `fd`, or 80 by 24 if `fd` is not a terminal.
 pub(super) fn size_of(fd: impl AsFd) -> io::Result<TerminalSize> {
     if !isatty(&fd) {
         return Ok(TerminalSize { columns: 80, rows: 24 });
@@ -23,11 +23,12 @@ pub(super) fn size_of(fd: impl AsFd) -> io::Result<TerminalSize> {
     Ok(TerminalSize { columns: size.ws_col.max(1), rows: size.ws_row.max(1) })
 }
 
-/// A terminal in raw mode: every key goes to the node. Dropping it restores the mode from before.
-pub(super) struct Raw(Option<(OwnedFd, Termios)>);
+/// Keeps a terminal in raw mode, so that every key is sent to the node. Dropping the guard restores the
+/// previous mode.
+pub(super) struct RawModeGuard(Option<(OwnedFd, Termios)>);
 
-impl Raw {
-    /// Does nothing for what is no terminal.
+impl RawModeGuard {
+    /// Does nothing if `fd` is not a terminal.
     pub(super) fn enter(fd: impl AsFd) -> io::Result<Self> {
         if !isatty(&fd) {
             return Ok(Self(None));
@@ -40,46 +41,48 @@ impl Raw {
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
         if let Some((fd, before)) = &self.0 {
-            // Nothing can be done about a terminal that is gone.
+            // Ignore the error, because the terminal may have been closed.
             let _ = tcsetattr(fd, OptionalActions::Drain, before);
         }
     }
 }
 
-/// What is typed. A thread of its own reads it, and ends when this is dropped: the usual way, a read that waits for a
-/// key, would keep the program from ending until somebody presses one.
+/// Keyboard input, read by a thread that exits when this value is dropped. A plain blocking read would keep
+/// the process alive until the next key press.
 pub(super) struct Input {
-    pieces: mpsc::Receiver<Bytes>,
-    stop: Stop,
+    chunks: mpsc::Receiver<Bytes>,
+    stop: StopGuard,
 }
 
 /// The end of a pipe that the reading thread watches; closing it stops the thread.
-pub(super) struct Stop(#[expect(dead_code, reason = "only its end matters")] OwnedFd);
+pub(super) struct StopGuard(
+    #[expect(dead_code, reason = "the descriptor exists only to be closed on drop")] OwnedFd,
+);
 
 impl Input {
     pub(super) fn read(fd: OwnedFd) -> io::Result<Self> {
         let (watched, stop) = pipe_with(PipeFlags::CLOEXEC)?;
-        let (sender, pieces) = mpsc::channel(4);
+        let (sender, chunks) = mpsc::channel(4);
         std::thread::Builder::new().name("typed".to_owned()).spawn(move || pump(&fd, &watched, &sender))?;
-        Ok(Self { pieces, stop: Stop(stop) })
+        Ok(Self { chunks, stop: StopGuard(stop) })
     }
 
     /// The next keys; `None` at the end of the input.
     pub(super) async fn next(&mut self) -> Option<Bytes> {
-        self.pieces.recv().await
+        self.chunks.recv().await
     }
 
-    /// The keys as a queue, and what keeps them coming.
-    pub(super) fn into_pieces(self) -> (mpsc::Receiver<Bytes>, Stop) {
-        (self.pieces, self.stop)
+    /// Returns the input channel, and the guard that keeps the reader thread running.
+    pub(super) fn into_chunks(self) -> (mpsc::Receiver<Bytes>, StopGuard) {
+        (self.chunks, self.stop)
     }
 }
 
 fn pump(fd: &OwnedFd, watched: &OwnedFd, sender: &mpsc::Sender<Bytes>) {
-    let mut buffer = vec![0; PIECE];
+    let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         let mut waits = [PollFd::new(fd, PollFlags::IN), PollFd::new(watched, PollFlags::empty())];
         match poll(&mut waits, None) {

@@ -1,8 +1,8 @@
-//! Certificates as a verifier sees them.
+//! Checks issued certificates with a real verifier.
 
 use std::time::Duration;
 
-use castrum_model::trust::INSTALLER_DNS;
+use castrum_model::trust::CLI_DNS;
 use rcgen::{BasicConstraints, IsCa, Issuer, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, SanType};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls_pki_types::{ServerName, UnixTime};
@@ -11,7 +11,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use super::super::certificate::NodeKey;
 use super::*;
 
-/// Whether webpki takes `der` for `subject` at `at`, given the keyring's CA.
+/// Verifies `der` for `subject` at time `at` against the keyring's CA.
 fn check(
     keyring: &Keyring,
     der: &[u8],
@@ -25,10 +25,13 @@ fn check(
     EndEntityCert::try_from(&der)?.verify_is_valid_for_subject_name(&subject)
 }
 
-/// Whether somebody who trusts these CAs, in PEM, takes `der`.
+/// Whether `der` chains to one of these PEM CA certificates.
 pub(super) fn trusts(authorities: &[String], der: &[u8], at: u64) -> bool {
     let (ders, der): (Vec<_>, _) = (
-        authorities.iter().map(|pem| CertificateDer::from(super::super::certificate::unpem(pem))).collect(),
+        authorities
+            .iter()
+            .map(|pem| CertificateDer::from(super::super::certificate::pem_to_der(pem)))
+            .collect(),
         CertificateDer::from(der),
     );
     let anchors: Vec<_> =
@@ -71,9 +74,9 @@ fn issue(keyring: &Keyring, csr: &[u8], now: u64) -> IssuedCertificate {
 }
 
 #[test]
-fn a_node_certificate_says_who_the_node_is_and_nothing_else() {
+fn node_certificate_is_valid_only_for_its_own_names() {
     let keyring = keyring();
-    let issued = issue(&keyring, &Applicant::new().csr(), NOW);
+    let issued = issue(&keyring, &JoiningNode::new().csr(), NOW);
     let (server, client) = (KeyUsage::server_auth(), KeyUsage::client_auth());
     for subject in [
         "masters-1.node.castrum.internal",
@@ -89,7 +92,7 @@ fn a_node_certificate_says_who_the_node_is_and_nothing_else() {
     for subject in [
         "masters-2.node.castrum.internal",
         "agent.role.castrum.internal",
-        INSTALLER_DNS,
+        CLI_DNS,
         "10.1.2.4",
         "castrum.internal",
     ] {
@@ -101,7 +104,7 @@ fn a_node_certificate_says_who_the_node_is_and_nothing_else() {
 fn agent_certificates_are_not_valid_as_clients_or_for_a_master_name() {
     let keyring = keyring();
     for role in [Role::Agent, Role::PublicAgent] {
-        let key = NodeKey::from_der(&Applicant::new().csr()).expect("a key");
+        let key = NodeKey::from_der(&JoiningNode::new().csr()).expect("a key");
         let identity = NodeIdentity { role, ..identity("agents-1") };
         let issued = keyring.issue_leaf(&key, &identity, NOW, &rng()).expect("a certificate");
         let check = |subject, usage| check(&keyring, &issued.der, subject, usage, NOW);
@@ -116,43 +119,42 @@ fn agent_certificates_are_not_valid_as_clients_or_for_a_master_name() {
 #[test]
 fn admin_certificates_do_not_chain_to_the_cluster_ca() {
     let keyring = keyring();
-    let issued = keyring.issue_admin(INSTALLER_DNS, 600, NOW, &rng()).expect("an identity").certificate;
+    let issued = keyring.issue_admin(CLI_DNS, 600, NOW, &rng()).expect("an identity").certificate;
     assert_eq!(issued.not_after, NOW + 600);
     let checked = check_chain(&keyring, &issued.der, &[], KeyUsage::client_auth(), NOW);
     assert_eq!(checked, Err(webpki::Error::UnknownIssuer));
 }
 
 #[test]
-fn what_a_request_asks_for_is_ignored() {
+fn names_and_ca_flag_in_a_csr_are_ignored() {
     let keyring = keyring();
     let mut greedy = CertificateParams::default();
-    greedy.subject_alt_names =
-        [INSTALLER_DNS, "masters-2.node.castrum.internal", "agent.role.castrum.internal"]
-            .map(|name| SanType::DnsName(name.try_into().expect("a name")))
-            .to_vec();
+    greedy.subject_alt_names = [CLI_DNS, "masters-2.node.castrum.internal", "agent.role.castrum.internal"]
+        .map(|name| SanType::DnsName(name.try_into().expect("a name")))
+        .to_vec();
     greedy.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    greedy.distinguished_name.push(rcgen::DnType::CommonName, INSTALLER_DNS);
-    let node = Applicant::new();
+    greedy.distinguished_name.push(rcgen::DnType::CommonName, CLI_DNS);
+    let node = JoiningNode::new();
     let issued = issue(&keyring, &node.csr_for(&greedy), NOW);
     let client = KeyUsage::client_auth();
     assert_eq!(check(&keyring, &issued.der, "masters-1", client, NOW), Ok(()));
-    for san in [INSTALLER_DNS, "masters-2.node.castrum.internal", "agent.role.castrum.internal"] {
+    for san in [CLI_DNS, "masters-2.node.castrum.internal", "agent.role.castrum.internal"] {
         assert!(check(&keyring, &issued.der, san, client, NOW).is_err(), "{san}");
     }
-    // Nor can the node make certificates with what it got.
+    // The node cannot use its certificate as an intermediate CA either.
     let node_as_ca = Issuer::from_params(&greedy, &node.key);
     let mut forged = CertificateParams::default();
     forged.subject_alt_names = greedy.subject_alt_names.clone();
-    let forged = forged.signed_by(&Applicant::new().key, &node_as_ca).expect("a certificate");
+    let forged = forged.signed_by(&JoiningNode::new().key, &node_as_ca).expect("a certificate");
     assert!(check_chain(&keyring, forged.der(), &[&issued.der], client, NOW).is_err());
 }
 
 #[test]
-fn a_node_certificate_holds_for_a_year_with_room_for_slow_clocks() {
+fn node_certificate_is_valid_for_a_year_and_backdated() {
     let keyring = keyring();
-    let issued = issue(&keyring, &Applicant::new().csr(), NOW);
+    let issued = issue(&keyring, &JoiningNode::new().csr(), NOW);
     let at = |time| check(&keyring, &issued.der, "masters-1", KeyUsage::server_auth(), time);
-    // A slow clock first: the CA itself is from this very moment, too.
+    // Check a slow clock first. The CA was also created at `NOW`.
     assert_eq!(at(NOW - 9 * 60), Ok(()));
     assert!(at(NOW - 25 * 60 * 60).is_err());
     assert_eq!(at(NOW + 364 * DAY), Ok(()));
@@ -161,29 +163,29 @@ fn a_node_certificate_holds_for_a_year_with_room_for_slow_clocks() {
 }
 
 #[test]
-fn the_ca_says_that_it_makes_no_other_ca() {
-    // webpki does not look at the limits of a trust anchor, OpenSSL does; so it is read from the certificate:
-    // basicConstraints (2.5.29.19), critical, a CA, with a path length of 0.
+fn ca_has_path_length_zero() {
+    // webpki ignores the constraints of a trust anchor (OpenSSL does not), so match the DER bytes:
+    // basicConstraints (2.5.29.19), critical, CA, path length 0.
     let limit = [6, 3, 0x55, 0x1d, 19, 1, 1, 0xff, 4, 8, 0x30, 6, 1, 1, 0xff, 2, 1, 0];
     assert!(keyring().ca_der().windows(limit.len()).any(|window| window == limit));
 }
 
 #[test]
-fn a_certificate_of_another_cluster_is_worth_nothing() {
+fn certificate_from_another_cluster_is_rejected() {
     let (ours, theirs) = (keyring(), keyring());
-    let issued = issue(&theirs, &Applicant::new().csr(), NOW);
+    let issued = issue(&theirs, &JoiningNode::new().csr(), NOW);
     assert!(check(&ours, &issued.der, "masters-1", KeyUsage::client_auth(), NOW).is_err());
 }
 
 #[test]
-fn the_installer_gets_a_client_certificate_for_a_day() {
+fn cli_client_certificate_is_valid_for_a_day() {
     let keyring = keyring();
     let installer = keyring.issue_installer(NOW, &rng()).expect("an identity");
     let der = &installer.certificate.der;
-    let client = |at| check(&keyring, der, INSTALLER_DNS, KeyUsage::client_auth(), at);
+    let client = |at| check(&keyring, der, CLI_DNS, KeyUsage::client_auth(), at);
     assert_eq!((client(NOW), client(NOW + 23 * HOUR)), (Ok(()), Ok(())));
     assert!(client(NOW + 25 * HOUR).is_err());
-    assert!(check(&keyring, der, INSTALLER_DNS, KeyUsage::server_auth(), NOW).is_err());
+    assert!(check(&keyring, der, CLI_DNS, KeyUsage::server_auth(), NOW).is_err());
     assert!(check(&keyring, der, "masters-1", KeyUsage::client_auth(), NOW).is_err());
 
     let provider = rustls::crypto::ring::default_provider();
@@ -198,7 +200,7 @@ fn the_installer_gets_a_client_certificate_for_a_day() {
 #[test]
 fn serial_numbers_are_random_and_pem_reads_back() {
     let keyring = keyring();
-    let csr = Applicant::new().csr();
+    let csr = JoiningNode::new().csr();
     let serials: BTreeSet<String> = (0..20).map(|_| issue(&keyring, &csr, NOW).serial).collect();
     assert_eq!(serials.len(), 20);
     assert!(serials.iter().all(|serial| serial.len() == 32));
@@ -210,14 +212,14 @@ fn serial_numbers_are_random_and_pem_reads_back() {
 }
 
 #[test]
-fn a_request_whose_signature_does_not_fit_is_refused() {
-    let good = Applicant::new().csr();
+fn csr_with_invalid_signature_is_rejected() {
+    let good = JoiningNode::new().csr();
     assert!(NodeKey::from_der(&good).is_ok());
-    let mut bent = good.clone();
-    *bent.last_mut().expect("bytes") ^= 1;
-    assert!(matches!(NodeKey::from_der(&bent), Err(IssueError::Request(_))));
-    // The key of another inside a request that its owner never signed.
-    let (mine, theirs) = (Applicant::new(), Applicant::new());
+    let mut corrupted = good.clone();
+    *corrupted.last_mut().expect("bytes") ^= 1;
+    assert!(matches!(NodeKey::from_der(&corrupted), Err(IssueError::Request(_))));
+    // A request that contains another party's public key.
+    let (mine, theirs) = (JoiningNode::new(), JoiningNode::new());
     let stolen = swap(&mine.csr(), mine.key.public_key_raw(), theirs.key.public_key_raw());
     assert!(matches!(NodeKey::from_der(&stolen), Err(IssueError::Request(_))));
     for garbage in [&b""[..], b"nonsense", &good[..good.len() / 2]] {
@@ -233,18 +235,18 @@ fn swap(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn only_keys_of_the_kinds_that_we_make_are_accepted() {
-    let of = |algorithm| Applicant { key: KeyPair::generate_for(algorithm).expect("a key") };
+fn only_p256_and_ed25519_keys_are_accepted() {
+    let of = |algorithm| JoiningNode { key: KeyPair::generate_for(algorithm).expect("a key") };
     assert!(NodeKey::from_der(&of(&PKCS_ED25519).csr()).is_ok());
     assert!(matches!(NodeKey::from_der(&of(&PKCS_ECDSA_P384_SHA384).csr()), Err(IssueError::RequestKey)));
 }
 
 #[test]
-fn nothing_outlives_the_ca() {
+fn no_certificate_outlives_the_ca() {
     let keyring = keyring();
     let end = keyring.contents.ca_not_after;
     assert!((NOW + 3650 * DAY..NOW + 3660 * DAY).contains(&end));
-    let late = issue(&keyring, &Applicant::new().csr(), end - DAY);
+    let late = issue(&keyring, &JoiningNode::new().csr(), end - DAY);
     assert_eq!(late.not_after, end);
     assert!(
         matches!(keyring.issue_installer(end, &rng()), Err(IssueError::AuthorityExpired(at)) if at == end)
@@ -260,19 +262,19 @@ fn a_clock_that_is_wrong_by_decades_is_refused() {
 }
 
 #[test]
-fn a_signature_holds_for_its_kind_bytes_and_cluster() {
+fn signature_is_bound_to_kind_content_and_cluster() {
     let (keyring, other) = (keyring(), keyring());
     let signature = keyring.sign("manifest", b"generation 1");
-    let holds = |key: &VerifyingKey, kind, bytes| {
+    let verifies = |key: &VerifyingKey, kind, bytes| {
         UnparsedPublicKey::new(&ED25519, key.as_bytes())
             .verify(&signing_input(kind, bytes), signature.as_bytes())
             .is_ok()
     };
     let key = keyring.verifying_key();
-    assert!(holds(&key, "manifest", b"generation 1"));
-    assert!(!holds(&key, "manifest", b"generation 2"));
-    assert!(!holds(&key, "index", b"generation 1"));
-    assert!(!holds(&other.verifying_key(), "manifest", b"generation 1"));
+    assert!(verifies(&key, "manifest", b"generation 1"));
+    assert!(!verifies(&key, "manifest", b"generation 2"));
+    assert!(!verifies(&key, "index", b"generation 1"));
+    assert!(!verifies(&other.verifying_key(), "manifest", b"generation 1"));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What the keyring must do, and all that it must refuse.
+//! Keyring tests and their shared fixtures.
 
 mod canary;
 mod certificates;
@@ -45,11 +45,11 @@ fn identity(node: &str) -> NodeIdentity {
 }
 
 /// A node's own key pair, and the certificate signing request that it sends.
-struct Applicant {
+struct JoiningNode {
     key: KeyPair,
 }
 
-impl Applicant {
+impl JoiningNode {
     fn new() -> Self {
         Self { key: KeyPair::generate().expect("a key") }
     }

@@ -1,13 +1,14 @@
-//! Compatibility with the `age` program (Debian package `age`), using the commands in the module documentation.
+//! Compatibility with the `age` binary (Debian package `age`), using the commands in the module
+//! documentation.
 
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::file::Place;
+use super::file::KeyringFixture;
 use super::*;
-use crate::backup::tests::{about, encrypt, pattern};
+use crate::backup::tests::{encrypt, pattern, sample_metadata};
 
 const PASSPHRASE: &str = "correct horse";
 
@@ -36,12 +37,12 @@ fn run(dir: &Path, commands: &str) {
 fn age_decrypts_the_keyring_and_a_backup() {
     let decrypt = documented_commands(include_str!("../encryption.rs"));
     let print_metadata = documented_commands(include_str!("../../backup/file.rs")).remove(0);
-    let (with_key, with_passphrase) = (Place::new(), Place::new());
-    for (place, file, commands) in [
+    let (with_key, with_passphrase) = (KeyringFixture::new(), KeyringFixture::new());
+    for (fixture, file, commands) in [
         (&with_key, with_key.file(), &decrypt[0]),
         (&with_passphrase, with_passphrase.with_passphrase(PASSPHRASE), &decrypt[1]),
     ] {
-        let dir = place.folder.path();
+        let dir = fixture.dir.path();
         let commands = commands.replace("~/.config", "config").replace("CLUSTER_ID", cluster().as_str());
         let plaintext = || fs::read(dir.join("plaintext")).expect("the output of age");
 
@@ -54,16 +55,16 @@ fn age_decrypts_the_keyring_and_a_backup() {
         run(dir, &commands);
         assert!(plaintext() == snapshot);
         run(dir, &format!("{} > plaintext", print_metadata.trim_end()));
-        assert_eq!(plaintext(), serde_json::to_vec(&about("etcd-1", &snapshot)).expect("json"));
+        assert_eq!(plaintext(), serde_json::to_vec(&sample_metadata("etcd-1", &snapshot)).expect("json"));
     }
 }
 
 #[test]
 fn a_key_file_from_age_keygen_is_accepted() {
-    let place = Place::new();
-    run(place.folder.path(), "mkdir -p config/castrum/keys; age-keygen -o config/castrum/keys/0123456789ab");
-    let original = fs::read(place.key()).expect("a key");
-    let place = place.made();
-    assert!(place.file().open().is_ok());
-    assert_eq!(fs::read(place.key()).expect("a key"), original);
+    let fixture = KeyringFixture::new();
+    run(fixture.dir.path(), "mkdir -p config/castrum/keys; age-keygen -o config/castrum/keys/0123456789ab");
+    let original = fs::read(fixture.key()).expect("a key");
+    let fixture = fixture.with_keyring();
+    assert!(fixture.file().open().is_ok());
+    assert_eq!(fs::read(fixture.key()).expect("a key"), original);
 }

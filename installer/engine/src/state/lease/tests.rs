@@ -1,4 +1,4 @@
-//! Two holders never both believe to hold: over simulated clocks that drift, pauses, and answers that are late or lost.
+//! Tests mutual exclusion of the lease under simulated clock drift, pauses, and late or lost responses.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ const LENGTH: u64 = 30_000;
 
 fn lease(id: &str) -> Lease {
     let at = Timestamp(0);
-    let holder = Holder { run: "run".into(), pid: 1, verb: "apply".into() };
+    let holder = LockHolder { run: "run".into(), pid: 1, verb: "apply".into() };
     Lease {
         id: id.into(),
         who: id.into(),
@@ -21,200 +21,210 @@ fn lease(id: &str) -> Lease {
 }
 
 #[test]
-fn a_free_lease_is_taken_at_once_and_a_silent_one_after_its_whole_length() {
-    let free = Head::new();
-    assert_eq!(Watch::default().saw(&free, Moment(5)), Verdict::Free);
+fn unrenewed_lease_expires_after_its_full_duration() {
+    let free = LeaseRecord::new();
+    assert_eq!(LeaseWatcher::default().observe(&free, MonotonicTime(5)), LeaseVerdict::Free);
     let held = free.taken(|token| lease(&format!("{token}-x")));
-    let mut watch = Watch::default();
-    assert_eq!(watch.saw(&held, Moment(5)), Verdict::Unsure(Moment(5 + LENGTH)));
-    assert_eq!(watch.saw(&held, Moment(4 + LENGTH)), Verdict::Unsure(Moment(5 + LENGTH)));
-    assert_eq!(watch.saw(&held, Moment(5 + LENGTH)), Verdict::Over);
-    assert_eq!(watch.saw(&held.renewed(Timestamp(9)), Moment(6 + LENGTH)), Verdict::Alive);
-    assert_eq!(watch.saw(&held.free(Ended { who: "x".into(), broken: false }), Moment(7)), Verdict::Free);
+    let mut watch = LeaseWatcher::default();
+    assert_eq!(watch.observe(&held, MonotonicTime(5)), LeaseVerdict::Unsure(MonotonicTime(5 + LENGTH)));
+    assert_eq!(
+        watch.observe(&held, MonotonicTime(4 + LENGTH)),
+        LeaseVerdict::Unsure(MonotonicTime(5 + LENGTH))
+    );
+    assert_eq!(watch.observe(&held, MonotonicTime(5 + LENGTH)), LeaseVerdict::Expired);
+    assert_eq!(watch.observe(&held.renewed(Timestamp(9)), MonotonicTime(6 + LENGTH)), LeaseVerdict::Alive);
+    assert_eq!(
+        watch.observe(&held.free(LeaseEnd { who: "x".into(), broken: false }), MonotonicTime(7)),
+        LeaseVerdict::Free
+    );
 }
 
 #[test]
-fn a_token_grows_whenever_the_lease_changes_hands_and_no_content_comes_back() {
-    let ended = |broken| Ended { who: "x".into(), broken };
+fn token_grows_on_handover_and_count_on_every_write() {
+    let ended = |broken| LeaseEnd { who: "x".into(), broken };
     let heads = [
-        Head::new(),
-        Head::new().taken(|_| lease("a")),
-        Head::new().taken(|_| lease("a")).renewed(Timestamp(1)),
-        Head::new().taken(|_| lease("a")).renewed(Timestamp(1)).free(ended(true)),
-        Head::new().taken(|_| lease("a")).renewed(Timestamp(1)).free(ended(true)).taken(|_| lease("b")),
+        LeaseRecord::new(),
+        LeaseRecord::new().taken(|_| lease("a")),
+        LeaseRecord::new().taken(|_| lease("a")).renewed(Timestamp(1)),
+        LeaseRecord::new().taken(|_| lease("a")).renewed(Timestamp(1)).free(ended(true)),
+        LeaseRecord::new()
+            .taken(|_| lease("a"))
+            .renewed(Timestamp(1))
+            .free(ended(true))
+            .taken(|_| lease("b")),
     ];
     assert_eq!(heads.clone().map(|head| head.token), [0, 1, 1, 2, 3]);
     assert_eq!(heads.map(|head| head.count), [0, 1, 2, 3, 4]);
 }
 
 #[test]
-fn a_holder_stops_a_sixth_early_and_a_late_confirmation_does_not_shorten_its_term() {
-    let term = Term::new(LENGTH, Moment(100)).renewed(Moment(50));
-    assert_eq!((term.renews(), term.ends()), (Moment(10_100), Moment(25_100)));
-    assert!(term.holds(Moment(25_099)) && !term.holds(Moment(25_100)));
+fn term_ends_a_sixth_early_and_never_shrinks() {
+    let term = LeaseTerm::new(LENGTH, MonotonicTime(100)).renewed(MonotonicTime(50));
+    assert_eq!((term.renew_at(), term.ends_at()), (MonotonicTime(10_100), MonotonicTime(25_100)));
+    assert!(term.is_valid(MonotonicTime(25_099)) && !term.is_valid(MonotonicTime(25_100)));
 }
 
-/// A person's command, its clock in thousandths of the true speed, and what it has under way.
+/// A simulated command that competes for the lease. `speed` is its clock rate in thousandths of real time.
 struct Actor {
     speed: u64,
     offset: u64,
-    watch: Watch,
-    term: Option<Term>,
-    /// What it has asked: when it was sent, and when the place and the answer come to be.
-    asked: Option<Asked>,
-    /// The place as it saw it last.
-    seen: Option<Head>,
+    watch: LeaseWatcher,
+    term: Option<LeaseTerm>,
+    /// The request in flight.
+    request: Option<PendingRequest>,
+    /// The last record that this actor read.
+    last_record: Option<LeaseRecord>,
     paused_until: u64,
 }
 
-struct Asked {
-    what: Next,
-    sent: Moment,
+struct PendingRequest {
+    action: ActorAction,
+    sent: MonotonicTime,
     arrives: u64,
-    /// When the answer is back; `None`: it is lost.
+    /// When the response arrives. `None` if it is lost.
     answered: Option<u64>,
-    answer: Option<Head>,
+    answer: Option<LeaseRecord>,
 }
 
-/// What somebody does next.
+/// An actor's next action.
 #[derive(Clone)]
-enum Next {
+enum ActorAction {
     Nothing,
     Read,
-    /// Writes this if the count is still that.
-    Write(Box<Head>, u64),
+    /// Writes the record if the stored count still equals the number.
+    Write(Box<LeaseRecord>, u64),
 }
 
-/// What chance decides about one request or pause.
+/// The random delays and faults of one request.
 #[derive(Debug, Clone, Copy)]
-struct Chance {
-    there: u64,
-    back: u64,
+struct Faults {
+    request_delay: u64,
+    response_delay: u64,
     lost: bool,
     pause: u64,
 }
 
-fn chance() -> impl Strategy<Value = Chance> {
+fn faults() -> impl Strategy<Value = Faults> {
     let pause = prop_oneof![8 => Just(0), 1 => 0..20_000_u64, 1 => 0..90_000_u64];
-    let way = || prop_oneof![8 => 1..500_u64, 1 => 500..40_000_u64];
-    (way(), way(), prop::bool::weighted(0.15), pause).prop_map(|(there, back, lost, pause)| Chance {
-        there,
-        back,
-        lost,
-        pause,
-    })
+    let delay = || prop_oneof![8 => 1..500_u64, 1 => 500..40_000_u64];
+    (delay(), delay(), prop::bool::weighted(0.15), pause).prop_map(
+        |(request_delay, response_delay, lost, pause)| Faults { request_delay, response_delay, lost, pause },
+    )
 }
 
 impl Actor {
-    /// `speed`: how many of its milliseconds are a second.
+    /// `speed` is the number of local milliseconds per real second.
     fn new(speed: u64, offset: u64) -> Self {
-        let (watch, term) = (Watch::default(), None);
-        Self { speed, offset, watch, term, asked: None, seen: None, paused_until: 0 }
+        let (watch, term) = (LeaseWatcher::default(), None);
+        Self { speed, offset, watch, term, request: None, last_record: None, paused_until: 0 }
     }
 
-    fn clock(&self, now: u64) -> Moment {
-        Moment(self.offset + now * self.speed / 1000)
+    fn clock(&self, now: u64) -> MonotonicTime {
+        MonotonicTime(self.offset + now * self.speed / 1000)
     }
 
-    fn believes(&self, now: u64) -> bool {
-        self.term.is_some_and(|term| term.holds(self.clock(now)))
+    fn thinks_it_holds_lease(&self, now: u64) -> bool {
+        self.term.is_some_and(|term| term.is_valid(self.clock(now)))
     }
 
-    /// What it does when it has nothing under way.
-    fn next(&mut self, name: usize, now: u64) -> Next {
+    /// Chooses the next action when no request is in flight.
+    fn next(&mut self, name: usize, now: u64) -> ActorAction {
         let clock = self.clock(now);
-        match (self.term, &self.seen) {
-            (Some(term), _) if !term.holds(clock) => {
-                (self.term, self.watch) = (None, Watch::default());
-                Next::Nothing
+        match (self.term, &self.last_record) {
+            (Some(term), _) if !term.is_valid(clock) => {
+                (self.term, self.watch) = (None, LeaseWatcher::default());
+                ActorAction::Nothing
             }
-            (Some(term), Some(head)) if clock >= term.renews() => {
-                Next::Write(Box::new(head.renewed(Timestamp(now))), head.count)
+            (Some(term), Some(head)) if clock >= term.renew_at() => {
+                ActorAction::Write(Box::new(head.renewed(Timestamp(now))), head.count)
             }
-            (Some(_), _) => Next::Nothing,
-            (None, None) => Next::Read,
-            (None, Some(head)) => match self.watch.saw(head, clock) {
-                Verdict::Free | Verdict::Over => {
+            (Some(_), _) => ActorAction::Nothing,
+            (None, None) => ActorAction::Read,
+            (None, Some(head)) => match self.watch.observe(head, clock) {
+                LeaseVerdict::Free | LeaseVerdict::Expired => {
                     let next = head.taken(|token| lease(&format!("{token}-{name}")));
-                    Next::Write(Box::new(next), head.count)
+                    ActorAction::Write(Box::new(next), head.count)
                 }
-                Verdict::Alive => {
-                    self.watch = Watch::default();
-                    Next::Read
+                LeaseVerdict::Alive => {
+                    self.watch = LeaseWatcher::default();
+                    ActorAction::Read
                 }
-                Verdict::Unsure(_) => Next::Read,
+                LeaseVerdict::Unsure(_) => ActorAction::Read,
             },
         }
     }
 
-    /// Takes in what was answered.
-    fn learn(&mut self, asked: Asked) -> Option<Head> {
-        let head = asked.answer?;
-        if let Next::Write(next, _) = &asked.what {
+    /// Processes a response.
+    fn handle_response(&mut self, request: PendingRequest) -> Option<LeaseRecord> {
+        let head = request.answer?;
+        if let ActorAction::Write(next, _) = &request.action {
             match (self.term, head == **next) {
-                (Some(term), true) => self.term = Some(term.renewed(asked.sent)),
-                (None, true) => self.term = Some(Term::new(LENGTH, asked.sent)),
-                (_, false) => (self.term, self.watch) = (None, Watch::default()),
+                (Some(term), true) => self.term = Some(term.renewed(request.sent)),
+                (None, true) => self.term = Some(LeaseTerm::new(LENGTH, request.sent)),
+                (_, false) => (self.term, self.watch) = (None, LeaseWatcher::default()),
             }
         }
         Some(head)
     }
 }
 
-/// What travels arrives, whether its sender sleeps or not.
-fn arrive(place: &mut Head, asked: &mut Asked, now: u64) {
-    if asked.answer.is_some() || now < asked.arrives {
+/// Delivers a request to the store, even while its sender is paused.
+fn arrive(store: &mut LeaseRecord, request: &mut PendingRequest, now: u64) {
+    if request.answer.is_some() || now < request.arrives {
         return;
     }
-    if let Next::Write(next, count) = &asked.what
-        && place.count == *count
+    if let ActorAction::Write(next, count) = &request.action
+        && store.count == *count
     {
-        *place = Head::clone(next);
+        *store = LeaseRecord::clone(next);
     }
-    asked.answer = Some(place.clone());
+    request.answer = Some(store.clone());
 }
 
 impl Actor {
-    /// Takes in what is back or given up, and asks for the next thing.
-    fn act(&mut self, name: usize, now: u64, chances: &mut impl Iterator<Item = Chance>) {
-        let back = |asked: &Asked| asked.answered.is_some_and(|at| now >= at);
-        let lost = |asked: &Asked| asked.answered.is_none() && now >= asked.arrives + 5_000;
-        if let Some(asked) = self.asked.take_if(|asked| back(asked)) {
-            self.seen = self.learn(asked);
-        } else if self.asked.take_if(|asked| lost(asked)).is_some() && !self.believes(now) {
-            // What it sent may have been done: it looks.
-            self.seen = None;
+    /// Handles a response or timeout, then sends the next request.
+    fn act(&mut self, name: usize, now: u64, fault_plan: &mut impl Iterator<Item = Faults>) {
+        let back = |request: &PendingRequest| request.answered.is_some_and(|at| now >= at);
+        let lost = |request: &PendingRequest| request.answered.is_none() && now >= request.arrives + 5_000;
+        if let Some(request) = self.request.take_if(|request| back(request)) {
+            self.last_record = self.handle_response(request);
+        } else if self.request.take_if(|request| lost(request)).is_some() && !self.thinks_it_holds_lease(now)
+        {
+            // The lost request may have succeeded, so read the record again.
+            self.last_record = None;
         }
-        if self.asked.is_some() {
+        if self.request.is_some() {
             return;
         }
-        let what = self.next(name, now);
-        if !matches!(what, Next::Nothing) {
-            let chance = chances.next().expect("they repeat");
-            let arrives = now + chance.there;
-            let answered = (!chance.lost).then_some(arrives + chance.back);
-            self.asked = Some(Asked { what, sent: self.clock(now), arrives, answered, answer: None });
-            self.paused_until = now + chance.pause;
+        let action = self.next(name, now);
+        if !matches!(action, ActorAction::Nothing) {
+            let faults = fault_plan.next().expect("they repeat");
+            let arrives = now + faults.request_delay;
+            let answered = (!faults.lost).then_some(arrives + faults.response_delay);
+            self.request =
+                Some(PendingRequest { action, sent: self.clock(now), arrives, answered, answer: None });
+            self.paused_until = now + faults.pause;
         }
     }
 }
 
-/// Ten minutes of three that want the same lease: who believes to hold it, every 100 ms.
-fn ten_minutes(speeds: Vec<(u64, u64)>, chances: Vec<Chance>) -> impl Iterator<Item = (u64, Vec<usize>)> {
-    let mut place = Head::new();
+/// Simulates three competing actors for ten minutes. Yields the actors that think they hold the lease, every
+/// 100 ms.
+fn simulate(speeds: Vec<(u64, u64)>, fault_plan: Vec<Faults>) -> impl Iterator<Item = (u64, Vec<usize>)> {
+    let mut store = LeaseRecord::new();
     let mut actors: Vec<Actor> =
         speeds.into_iter().map(|(speed, offset)| Actor::new(speed, offset)).collect();
-    let mut chances = chances.into_iter().cycle();
+    let mut fault_plan = fault_plan.into_iter().cycle();
     (0..600_000_u64).step_by(100).map(move |now| {
         for (name, actor) in actors.iter_mut().enumerate() {
-            if let Some(asked) = &mut actor.asked {
-                arrive(&mut place, asked, now);
+            if let Some(request) = &mut actor.request {
+                arrive(&mut store, request, now);
             }
             if now >= actor.paused_until {
-                actor.act(name, now, &mut chances);
+                actor.act(name, now, &mut fault_plan);
             }
         }
-        (now, (0..actors.len()).filter(|name| actors[*name].believes(now)).collect())
+        (now, (0..actors.len()).filter(|name| actors[*name].thinks_it_holds_lease(now)).collect())
     })
 }
 
@@ -226,27 +236,27 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn two_holders_never_both_believe_to_hold(
+    fn at_most_one_actor_holds_the_lease(
         speeds in speeds(),
-        chances in prop::collection::vec(chance(), 60..200),
+        fault_plan in prop::collection::vec(faults(), 60..200),
     ) {
-        for (now, holders) in ten_minutes(speeds, chances) {
+        for (now, holders) in simulate(speeds, fault_plan) {
             prop_assert!(holders.len() <= 1, "{holders:?} both hold at {now}");
         }
     }
 
-    /// Of a network that loses every other answer nothing follows; of one that works, somebody soon holds the lease, and keeps it.
+    /// Liveness holds only on a working network: one actor soon acquires the lease and keeps it.
     #[test]
-    fn where_all_is_well_somebody_holds_it_and_goes_on_holding_it(
+    fn without_faults_one_actor_acquires_and_keeps_the_lease(
         speeds in speeds(),
         ways in prop::collection::vec((1..500_u64, 1..500_u64), 60..200),
     ) {
-        let well = |(there, back)| Chance { there, back, lost: false, pause: 0 };
-        let holders: Vec<_> = ten_minutes(speeds, ways.into_iter().map(well).collect())
+        let no_faults = |(request_delay, response_delay)| Faults { request_delay, response_delay, lost: false, pause: 0 };
+        let holders: Vec<_> = simulate(speeds, ways.into_iter().map(no_faults).collect())
             .skip_while(|(_, holders)| holders.is_empty())
             .collect();
-        let first = holders.first().ok_or_else(|| TestCaseError::fail("nobody ever held it"))?;
-        prop_assert!(first.0 <= 10_000, "nobody held it before {}", first.0);
+        let first = holders.first().ok_or_else(|| TestCaseError::fail("no actor acquired the lease"))?;
+        prop_assert!(first.0 <= 10_000, "the lease was first acquired at {}", first.0);
         for (now, who) in &holders {
             prop_assert_eq!(who, &first.1, "at {}", now);
         }

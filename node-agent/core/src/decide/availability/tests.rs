@@ -2,29 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::availability::{Asked, Availability, AvailabilityStatus};
+use castrum_model::availability::{Availability, AvailabilityRequest, AvailabilityStatus};
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Role, Timestamp};
 use proptest::prelude::*;
 use serde_json::json;
 
 use crate::effects::model::apply;
-use crate::{Action, Attempt, HeldFacts, NodeFacts, decide};
+use crate::{Action, Attempt, ComponentFacts, NodeFacts, decide};
 
 const NOW: Timestamp = Timestamp(1_000_000);
-const WANTS: [Availability; 3] = [Availability::Active, Availability::Cordoned, Availability::Drained];
+const AVAILABILITIES: [Availability; 3] =
+    [Availability::Active, Availability::Cordoned, Availability::Drained];
 
 fn pool() -> ComponentName {
     "pool".parse().expect("a name")
 }
 
-/// A node that carries `pool`, which has workload and no process, and wants this availability of it.
-fn manifest(role: Role, want: Availability) -> Manifest {
+/// A manifest with the given availability and one component, `pool`, which has workload and no process.
+fn manifest(role: Role, desired: Availability) -> Manifest {
     let call = json!({ "url": "http://localhost/" });
     let component = json!({
-        "name": "pool", "wave": 1, "requires": [], "bundle": null, "account": null, "folders": [], "config": {},
-        "unit": null, "facts": {}, "checks": [], "digest": "0".repeat(64),
-        "membership": { "member": { "exec": ["true"] }, "calls": [], "facts_from": null },
+        "name": "pool", "wave": 1, "requires": [], "bundle": null, "account": null, "directories": [], "config": {},
+        "unit": null, "outputs": {}, "checks": [], "digest": "0".repeat(64),
+        "membership": { "member": { "exec": ["true"] }, "calls": [], "outputs_from": null },
         "availability": {
             "members": { "call": call, "id": "/id", "version": "/version", "spec": "/spec" },
             "set": { "call": call, "key": "work", "active": "on", "cordoned": "held", "drained": "off" },
@@ -37,18 +38,18 @@ fn manifest(role: Role, want: Availability) -> Manifest {
     });
     let manifest = json!({
         "format_version": 1, "cluster": "0123456789ab", "cluster_name": "demo", "node": "agents-1", "role": role,
-        "generation": 1, "content": "0".repeat(64), "agent": { "digest": "0".repeat(64), "size": 1 }, "masters": [], "availability": want, "components": [component],
+        "generation": 1, "content": "0".repeat(64), "agent": { "digest": "0".repeat(64), "size": 1 }, "masters": [], "availability": desired, "components": [component],
     });
     serde_json::from_value(manifest).expect("a manifest")
 }
 
-/// A node on which everything is laid down, and `pool` is as `held` says.
-fn facts(manifest: &Manifest, held: HeldFacts) -> NodeFacts {
+/// A fully installed node on which `pool` has the given state.
+fn facts(manifest: &Manifest, state: ComponentFacts) -> NodeFacts {
     let mut facts = NodeFacts::default();
-    facts.components.insert(pool(), held);
+    facts.components.insert(pool(), state);
     for _ in 0..4 {
         for action in decide(manifest, &facts, NOW).actions {
-            if !matches!(action, Action::Ask { .. } | Action::Join { .. }) {
+            if !matches!(action, Action::SetAvailability { .. } | Action::Join { .. }) {
                 apply(manifest, &mut facts, &action);
             }
         }
@@ -56,60 +57,79 @@ fn facts(manifest: &Manifest, held: HeldFacts) -> NodeFacts {
     facts
 }
 
-fn member(asked: Asked, workload: Option<u32>) -> HeldFacts {
-    HeldFacts { member: true, asked, workload, ..HeldFacts::default() }
+fn member(request: AvailabilityRequest, workload: Option<u32>) -> ComponentFacts {
+    ComponentFacts { member: true, availability_request: request, workload, ..ComponentFacts::default() }
 }
 
-/// What a node asks for, and what it says of its availability.
-fn told(role: Role, want: Availability, held: HeldFacts) -> (Vec<Availability>, Option<AvailabilityStatus>) {
-    let manifest = manifest(role, want);
-    let decision = decide(&manifest, &facts(&manifest, held), NOW);
-    let asks = decision.actions.into_iter().filter_map(|action| match action {
-        Action::Ask { want, .. } => Some(want),
+/// The availabilities that a node requests, and the availability status that it reports.
+fn requests_and_status(
+    role: Role,
+    desired: Availability,
+    state: ComponentFacts,
+) -> (Vec<Availability>, Option<AvailabilityStatus>) {
+    let manifest = manifest(role, desired);
+    let decision = decide(&manifest, &facts(&manifest, state), NOW);
+    let requests = decision.actions.into_iter().filter_map(|action| match action {
+        Action::SetAvailability { desired, .. } => Some(desired),
         _ => None,
     });
-    (asks.collect(), decision.availability)
+    (requests.collect(), decision.availability)
 }
 
 #[test]
-fn a_node_asks_until_it_is_as_wanted_and_then_leaves_it() {
+fn node_requests_its_desired_availability_until_it_is_reached() {
     use Availability::{Active, Cordoned, Drained};
-    let status = |want, reached, workload| Some(AvailabilityStatus { want, reached, workload, note: None });
+    let status =
+        |desired, reached, workload| Some(AvailabilityStatus { desired, reached, workload, note: None });
     let cases = [
-        (Active, Asked::Nothing, None, vec![], None),
-        (Cordoned, Asked::Nothing, None, vec![Cordoned], status(Cordoned, false, None)),
-        (Cordoned, Asked::Unsure, None, vec![Cordoned], status(Cordoned, false, None)),
-        (Cordoned, Asked::Granted(Cordoned), Some(3), vec![], status(Cordoned, true, None)),
-        (Drained, Asked::Granted(Cordoned), None, vec![Drained], status(Drained, false, None)),
-        (Drained, Asked::Granted(Drained), None, vec![], status(Drained, false, None)),
-        (Drained, Asked::Granted(Drained), Some(2), vec![Drained], status(Drained, false, Some(2))),
-        (Drained, Asked::Granted(Drained), Some(0), vec![], status(Drained, true, Some(0))),
-        (Active, Asked::Granted(Drained), None, vec![Active], status(Active, false, None)),
-        (Active, Asked::Unsure, None, vec![Active], status(Active, false, None)),
-        (Active, Asked::Granted(Active), None, vec![], None),
+        (Active, AvailabilityRequest::NotRequested, None, vec![], None),
+        (Cordoned, AvailabilityRequest::NotRequested, None, vec![Cordoned], status(Cordoned, false, None)),
+        (Cordoned, AvailabilityRequest::Unconfirmed, None, vec![Cordoned], status(Cordoned, false, None)),
+        (Cordoned, AvailabilityRequest::Granted(Cordoned), Some(3), vec![], status(Cordoned, true, None)),
+        (Drained, AvailabilityRequest::Granted(Cordoned), None, vec![Drained], status(Drained, false, None)),
+        (Drained, AvailabilityRequest::Granted(Drained), None, vec![], status(Drained, false, None)),
+        (
+            Drained,
+            AvailabilityRequest::Granted(Drained),
+            Some(2),
+            vec![Drained],
+            status(Drained, false, Some(2)),
+        ),
+        (Drained, AvailabilityRequest::Granted(Drained), Some(0), vec![], status(Drained, true, Some(0))),
+        (Active, AvailabilityRequest::Granted(Drained), None, vec![Active], status(Active, false, None)),
+        (Active, AvailabilityRequest::Unconfirmed, None, vec![Active], status(Active, false, None)),
+        (Active, AvailabilityRequest::Granted(Active), None, vec![], None),
     ];
-    for (want, asked, workload, asks, said) in cases {
+    for (desired, request, workload, requests, reported) in cases {
         assert_eq!(
-            told(Role::Agent, want, member(asked, workload)),
-            (asks, said),
-            "{want} {asked:?} {workload:?}"
+            requests_and_status(Role::Agent, desired, member(request, workload)),
+            (requests, reported),
+            "{desired} {request:?} {workload:?}"
         );
     }
 }
 
 #[test]
-fn masters_ask_for_nothing_and_whoever_is_no_member_says_so() {
-    assert_eq!(told(Role::Master, Availability::Drained, member(Asked::Nothing, None)), (Vec::new(), None));
-    let (asks, said) = told(Role::Agent, Availability::Drained, HeldFacts::default());
-    let said = said.expect("it is not drained");
-    assert!(asks.is_empty() && !said.reached && said.note.is_some(), "{said:?}");
+fn masters_and_non_members_do_not_request_a_drain() {
+    assert_eq!(
+        requests_and_status(
+            Role::Master,
+            Availability::Drained,
+            member(AvailabilityRequest::NotRequested, None)
+        ),
+        (Vec::new(), None)
+    );
+    let (requests, reported) =
+        requests_and_status(Role::Agent, Availability::Drained, ComponentFacts::default());
+    let reported = reported.expect("it is not drained");
+    assert!(requests.is_empty() && !reported.reached && reported.note.is_some(), "{reported:?}");
 }
 
 #[test]
-fn why_no_master_does_it_is_said_and_it_is_not_asked_all_the_time() {
+fn failed_drain_request_is_reported_and_retried_with_backoff() {
     let manifest = manifest(Role::Agent, Availability::Drained);
-    let mut facts = facts(&manifest, member(Asked::Unsure, None));
-    let action = Action::Ask { component: pool(), want: Availability::Drained };
+    let mut facts = facts(&manifest, member(AvailabilityRequest::Unconfirmed, None));
+    let action = Action::SetAvailability { component: pool(), desired: Availability::Drained };
     let error = Some("no master answers".to_owned());
     facts.attempts.push(Attempt { action, count: 1, last: NOW, error: error.clone() });
     let decision = decide(&manifest, &facts, NOW);
@@ -118,34 +138,35 @@ fn why_no_master_does_it_is_said_and_it_is_not_asked_all_the_time() {
 }
 
 proptest! {
-    /// Whatever was wanted, granted and lost on the way: what is wanted last comes to be, by asking for nothing else.
+    /// After any sequence of granted and lost requests, the node reaches the last desired availability and
+    /// requests no other.
     #[test]
-    fn what_is_wanted_last_comes_to_be(wishes in proptest::collection::vec((0..3_usize, 0..4_u8, 0..4_u32), 1..12)) {
-        let mut held = member(Asked::Nothing, None);
+    fn node_converges_to_the_last_desired_availability(wishes in proptest::collection::vec((0..3_usize, 0..4_u8, 0..4_u32), 1..12)) {
+        let mut state = member(AvailabilityRequest::NotRequested, None);
         for (wish, luck, workload) in wishes {
-            let want = WANTS[wish];
-            let (asks, said) = told(Role::Agent, want, held.clone());
-            prop_assert!(asks.iter().all(|ask| *ask == want) && BTreeSet::from_iter(&asks).len() == asks.len());
-            prop_assert!(said.is_some() || (want.is_active() && held.asked.is(want)));
-            // The answer comes, is lost with or without its effect, or nothing was asked yet.
-            held.asked = match (asks.is_empty(), luck) {
-                (false, 0 | 1) => Asked::Granted(want),
-                (false, 2) => Asked::Unsure,
-                _ => held.asked,
+            let desired = AVAILABILITIES[wish];
+            let (requests, reported) = requests_and_status(Role::Agent, desired, state.clone());
+            prop_assert!(requests.iter().all(|ask| *ask == desired) && BTreeSet::from_iter(&requests).len() == requests.len());
+            prop_assert!(reported.is_some() || (desired.is_active() && state.availability_request.confirms(desired)));
+            // The request is granted, or its response is lost, or it has not been sent yet.
+            state.availability_request = match (requests.is_empty(), luck) {
+                (false, 0 | 1) => AvailabilityRequest::Granted(desired),
+                (false, 2) => AvailabilityRequest::Unconfirmed,
+                _ => state.availability_request,
             };
-            let counted = want == Availability::Drained && held.asked.is(want);
-            held.workload = counted.then_some(workload);
+            let counted = desired == Availability::Drained && state.availability_request.confirms(desired);
+            state.workload = counted.then_some(workload);
         }
-        for want in WANTS {
-            let mut held = held.clone();
+        for desired in AVAILABILITIES {
+            let mut state = state.clone();
             for _ in 0..2 {
-                if told(Role::Agent, want, held.clone()).0 == [want] {
-                    held.asked = Asked::Granted(want);
+                if requests_and_status(Role::Agent, desired, state.clone()).0 == [desired] {
+                    state.availability_request = AvailabilityRequest::Granted(desired);
                 }
-                held.workload = (want == Availability::Drained).then_some(0);
+                state.workload = (desired == Availability::Drained).then_some(0);
             }
-            let (asks, said) = told(Role::Agent, want, held);
-            prop_assert!(asks.is_empty() && said.is_none_or(|said| said.reached));
+            let (requests, reported) = requests_and_status(Role::Agent, desired, state);
+            prop_assert!(requests.is_empty() && reported.is_none_or(|reported| reported.reached));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use castrum_model::availability::{LeaveCalls, Members, SetAvailability, Sight};
+use castrum_model::availability::{DecommissionCalls, JsonMatch, MemberLookup, SetAvailability};
 use castrum_model::call::Target;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -10,21 +10,21 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// What the component knows: a member, how often it changes behind the back of whoever changes it, and what was asked.
+/// A fake component that holds members, simulates concurrent updates, and records requests.
 #[derive(Debug, Default)]
-pub(in crate::actions) struct Pool {
+pub(in crate::actions) struct FakeComponent {
     pub(in crate::actions) members: Vec<(&'static str, u64, Value)>,
-    restless: u32,
-    /// Those that are not there any more.
+    conflicts: u32,
+    /// The IDs of members that are down.
     pub(in crate::actions) down: Vec<&'static str>,
-    /// The states of tasks, all on every member; each time they are asked for, one more has ended.
+    /// The task states reported for every member. One more task ends with each query.
     pub(in crate::actions) tasks: Vec<&'static str>,
-    pub(in crate::actions) asked: Vec<String>,
+    pub(in crate::actions) requests: Vec<String>,
 }
 
-impl Pool {
-    fn answer(&mut self, line: &str, body: &str) -> (u16, Value) {
-        self.asked.push(line.to_owned());
+impl FakeComponent {
+    fn respond(&mut self, line: &str, body: &str) -> (u16, Value) {
+        self.requests.push(line.to_owned());
         if let Some(id) = line.strip_prefix("DELETE /members/") {
             self.members.retain(|(known, ..)| *known != id);
             return (200, Value::Null);
@@ -48,8 +48,8 @@ impl Pool {
         };
         let (id, version) = path.split_once('/').unwrap();
         let member = self.members.iter_mut().find(|(known, ..)| *known == id).unwrap();
-        if self.restless > 0 {
-            (self.restless, member.1) = (self.restless - 1, member.1 + 1);
+        if self.conflicts > 0 {
+            (self.conflicts, member.1) = (self.conflicts - 1, member.1 + 1);
         }
         if member.1.to_string() != version {
             return (409, json!("out of sequence"));
@@ -59,8 +59,8 @@ impl Pool {
     }
 }
 
-/// Serves the pool, one request a connection.
-pub(in crate::actions) async fn serve(pool: Arc<Mutex<Pool>>) -> String {
+/// Serves the fake component, one request per connection.
+pub(in crate::actions) async fn serve(pool: Arc<Mutex<FakeComponent>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -70,7 +70,7 @@ pub(in crate::actions) async fn serve(pool: Arc<Mutex<Pool>>) -> String {
             let text = String::from_utf8_lossy(&text[..read]).into_owned();
             let line = text.split(" HTTP").next().unwrap().to_owned();
             let body = text.split("\r\n\r\n").nth(1).unwrap_or_default();
-            let (status, answer) = pool.lock().unwrap().answer(&line, body);
+            let (status, answer) = pool.lock().unwrap().respond(&line, body);
             let answer = answer.to_string();
             let head = format!(
                 "HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
@@ -91,7 +91,7 @@ pub(in crate::actions) fn calls(host: &str) -> AvailabilityCalls {
     };
     let [active, cordoned, drained] = ["on", "held", "off"].map(str::to_owned);
     AvailabilityCalls {
-        members: Members {
+        members: MemberLookup {
             call: call("GET", "/list?of=${node}"),
             id: "/ID".to_owned(),
             version: "/At/Version".to_owned(),
@@ -105,8 +105,8 @@ pub(in crate::actions) fn calls(host: &str) -> AvailabilityCalls {
             drained,
         },
         workload: call("GET", "/work"),
-        leave: LeaveCalls {
-            alive: Sight { pointer: "/State".to_owned(), equals: json!("ready") },
+        leave: DecommissionCalls {
+            alive: JsonMatch { pointer: "/State".to_owned(), equals: json!("ready") },
             tasks: call("GET", "/tasks/${id}"),
             state: "/Is".to_owned(),
             ended: ["ended".to_owned()].into(),
@@ -117,40 +117,47 @@ pub(in crate::actions) fn calls(host: &str) -> AvailabilityCalls {
     }
 }
 
-pub(in crate::actions) fn pool(members: &[(&'static str, &str)], restless: u32) -> Arc<Mutex<Pool>> {
+pub(in crate::actions) fn pool(
+    members: &[(&'static str, &str)],
+    conflicts: u32,
+) -> Arc<Mutex<FakeComponent>> {
     let member = |(id, work): &(&'static str, &str)| (*id, 7, json!({ "work": work, "role": "worker" }));
     let members = members.iter().map(member).collect();
-    Arc::new(Mutex::new(Pool { members, restless, ..Pool::default() }))
+    Arc::new(Mutex::new(FakeComponent { members, conflicts, ..FakeComponent::default() }))
 }
 
-async fn set_in(pool: &Arc<Mutex<Pool>>, want: Availability) -> Result<(), SetError> {
+async fn set_in(pool: &Arc<Mutex<FakeComponent>>, want: Availability) -> Result<(), AvailabilityError> {
     let host = serve(Arc::clone(pool)).await;
     set(None, &calls(&host), &"agents-1".parse().unwrap(), want).await
 }
 
 #[tokio::test]
-async fn one_value_of_every_member_of_the_name_is_changed_and_all_else_sent_back() {
+async fn updates_one_field_of_each_matching_member_and_keeps_the_rest() {
     let pool = pool(&[("new", "on"), ("old", "off")], 0);
     set_in(&pool, Availability::Drained).await.unwrap();
     let pool = pool.lock().unwrap();
     let off = json!({ "work": "off", "role": "worker" });
     assert_eq!(pool.members, [("new", 8, off.clone()), ("old", 7, off)]);
-    assert_eq!(pool.asked, ["GET /list?of=agents-1", "POST /members/new/7"], "what is so already is let be");
+    assert_eq!(
+        pool.requests,
+        ["GET /list?of=agents-1", "POST /members/new/7"],
+        "a member that is already drained is not updated"
+    );
 }
 
 #[tokio::test]
-async fn a_member_that_changes_meanwhile_is_read_again_and_not_for_ever() {
-    let restless = pool(&[("new", "on")], 2);
-    set_in(&restless, Availability::Cordoned).await.unwrap();
-    assert_eq!(restless.lock().unwrap().members[0].2["work"], "held");
+async fn conflicting_update_is_retried_a_limited_number_of_times() {
+    let conflicts = pool(&[("new", "on")], 2);
+    set_in(&conflicts, Availability::Cordoned).await.unwrap();
+    assert_eq!(conflicts.lock().unwrap().members[0].2["work"], "held");
     let never = pool(&[("new", "on")], 99);
     let error = set_in(&never, Availability::Cordoned).await.unwrap_err();
-    assert!(matches!(error, SetError::Call(CallError::Refused { status: 409, .. })), "{error}");
-    assert_eq!(never.lock().unwrap().asked.len(), 6);
+    assert!(matches!(error, AvailabilityError::Call(CallError::Refused { status: 409, .. })), "{error}");
+    assert_eq!(never.lock().unwrap().requests.len(), 6);
 }
 
 #[tokio::test]
-async fn nobody_of_the_name_is_an_error() {
+async fn unknown_member_is_an_error() {
     let error = set_in(&pool(&[], 0), Availability::Active).await.unwrap_err();
     assert_eq!(error.to_string(), "there is no member `agents-1`");
 }

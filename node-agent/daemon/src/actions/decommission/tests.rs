@@ -3,15 +3,17 @@
 use super::super::availability::tests::{calls, pool, serve};
 use super::*;
 
-type Shared = Arc<std::sync::Mutex<super::super::availability::tests::Pool>>;
+type Shared = Arc<std::sync::Mutex<super::super::availability::tests::FakeComponent>>;
 
-async fn off(pool: &Shared, leave: Leave) -> Left {
+async fn decommission_node(pool: &Shared, leave: DecommissionStep) -> DecommissionProgress {
     let host = serve(Arc::clone(pool)).await;
-    see_off(None, &calls(&host), &"agents-1".parse().unwrap(), leave, Duration::from_secs(2)).await.unwrap()
+    decommission_members(None, &calls(&host), &"agents-1".parse().unwrap(), leave, Duration::from_secs(2))
+        .await
+        .unwrap()
 }
 
-fn left(members: u32, workload: u32) -> Left {
-    Left { members, workload }
+fn left(members: u32, workload: u32) -> DecommissionProgress {
+    DecommissionProgress { members, workload }
 }
 
 fn ids(pool: &Shared) -> Vec<&'static str> {
@@ -19,52 +21,60 @@ fn ids(pool: &Shared) -> Vec<&'static str> {
 }
 
 #[tokio::test]
-async fn a_member_is_forgotten_once_its_last_task_has_ended() {
+async fn member_is_removed_after_its_last_task_ends() {
     let pool = pool(&[("one", "on")], 0);
     pool.lock().unwrap().tasks = vec!["starting", "ended", "running"];
-    assert_eq!(off(&pool, Leave::Cordon).await, left(1, 0));
+    assert_eq!(decommission_node(&pool, DecommissionStep::Cordon).await, left(1, 0));
     assert_eq!((ids(&pool), pool.lock().unwrap().members[0].2["work"].clone()), (vec!["one"], "held".into()));
-    assert_eq!(off(&pool, Leave::Stay).await, left(1, 0));
-    assert_eq!(pool.lock().unwrap().members[0].2["work"], "on", "it is declared again");
-    assert_eq!(off(&pool, Leave::Drain).await, Left::default(), "it was waited for");
-    let asked = pool.lock().unwrap().asked.clone();
-    let looked = asked.iter().filter(|line| *line == "GET /tasks/one").count();
-    assert_eq!((ids(&pool), looked), (vec![], 3), "{asked:?}");
-    assert_eq!(asked.last().unwrap(), "DELETE /members/one");
-    assert_eq!(off(&pool, Leave::Drain).await, Left::default(), "again does nothing");
+    assert_eq!(decommission_node(&pool, DecommissionStep::Cancel).await, left(1, 0));
+    assert_eq!(pool.lock().unwrap().members[0].2["work"], "on", "the member is active again");
+    assert_eq!(
+        decommission_node(&pool, DecommissionStep::Drain).await,
+        DecommissionProgress::default(),
+        "the drain waits for the tasks"
+    );
+    let requests = pool.lock().unwrap().requests.clone();
+    let polls = requests.iter().filter(|line| *line == "GET /tasks/one").count();
+    assert_eq!((ids(&pool), polls), (vec![], 3), "{requests:?}");
+    assert_eq!(requests.last().unwrap(), "DELETE /members/one");
+    assert_eq!(
+        decommission_node(&pool, DecommissionStep::Drain).await,
+        DecommissionProgress::default(),
+        "a repeated drain is a no-op"
+    );
 }
 
 #[tokio::test]
-async fn what_does_not_end_is_told_and_forgotten_by_force_only() {
+async fn member_with_stuck_tasks_is_reported_and_removed_only_by_force() {
     let pool = pool(&[("one", "on")], 0);
     pool.lock().unwrap().tasks = vec!["running"; 999];
-    let seen = off(&pool, Leave::Drain).await;
-    assert!(seen.members == 1 && seen.workload > 900, "{seen:?}");
+    let remaining = decommission_node(&pool, DecommissionStep::Drain).await;
+    assert!(remaining.members == 1 && remaining.workload > 900, "{remaining:?}");
     assert_eq!(pool.lock().unwrap().members[0].2["work"], "off");
-    assert_eq!(off(&pool, Leave::Force).await, Left::default());
+    assert_eq!(decommission_node(&pool, DecommissionStep::Force).await, DecommissionProgress::default());
     assert_eq!(ids(&pool), Vec::<&str>::new());
 }
 
 #[tokio::test]
-async fn of_a_member_that_is_down_nothing_is_waited_for() {
+async fn tasks_of_a_down_member_are_not_awaited() {
     let pool = pool(&[("old", "on")], 0);
     {
         let mut pool = pool.lock().unwrap();
         (pool.tasks, pool.down) = (vec!["running"], vec!["old"]);
     }
-    assert_eq!(off(&pool, Leave::Drain).await, Left::default());
+    assert_eq!(decommission_node(&pool, DecommissionStep::Drain).await, DecommissionProgress::default());
     assert_eq!(ids(&pool), Vec::<&str>::new());
 }
 
 #[tokio::test]
-async fn whoever_is_a_member_supersedes_others_of_its_name_and_nobody_else_does() {
+async fn only_a_listed_member_can_remove_stale_members_with_its_name() {
     let members = [("old", "on"), ("new", "on"), ("older", "off")];
     let (pool, node) = (pool(&members, 0), "agents-1".parse().unwrap());
     let calls = calls(&serve(Arc::clone(&pool)).await);
-    let error = supersede(None, &calls, &node, "unheard").await.unwrap_err();
-    assert!(matches!(error, SetError::NoMember(_)), "{error}");
+    let error = remove_stale_members(None, &calls, &node, "unlisted").await.unwrap_err();
+    assert!(matches!(error, AvailabilityError::NoMember(_)), "{error}");
     assert_eq!(ids(&pool), ["old", "new", "older"]);
-    let own = own_member(None, &calls).await.unwrap();
-    supersede(None, &calls, &node, &own).await.unwrap();
+    let own = own_member_id(None, &calls).await.unwrap();
+    remove_stale_members(None, &calls, &node, &own).await.unwrap();
     assert_eq!(ids(&pool), ["new"]);
 }

@@ -6,10 +6,10 @@ use aws_sdk_ec2::types::{IpPermission, IpRange, Ipv6Range, PrefixListId, UserIdG
 use castrum_model::names::Digest;
 use castrum_provider::FirewallSpec;
 
-/// What every rule that is made here is described with, so that one made by hand shows.
-pub(crate) const MARK: &str = "castrum";
+/// The description of every rule that Castrum creates, which distinguishes manually added rules.
+pub(crate) const RULE_DESCRIPTION: &str = "castrum";
 
-/// Lets ports in from one source.
+/// Allows a port range from one source.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rule {
     protocol: String,
@@ -18,16 +18,16 @@ pub(crate) struct Rule {
     source: Source,
 }
 
-/// Where packets come from.
+/// The source of the traffic that a rule allows.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
-    /// Addresses of 32 bits.
+    /// An IPv4 range.
     V4(String),
-    /// Addresses of 128 bits.
+    /// An IPv6 range.
     V6(String),
-    /// Machines that carry a group.
+    /// The instances in a security group.
     Group(String),
-    /// A list of ranges that somebody keeps.
+    /// A managed prefix list.
     List(String),
 }
 
@@ -45,15 +45,15 @@ impl std::fmt::Display for Rule {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (Source::V4(from) | Source::V6(from) | Source::Group(from) | Source::List(from)) = &self.source;
         match (self.protocol.as_str(), self.from == self.to) {
-            ("-1", _) => write!(f, "everything in from {from}"),
-            (protocol, true) => write!(f, "{protocol} {} in from {from}", self.from),
-            (protocol, false) => write!(f, "{protocol} {} to {} in from {from}", self.from, self.to),
+            ("-1", _) => write!(f, "all traffic from {from}"),
+            (protocol, true) => write!(f, "{protocol} {} from {from}", self.from),
+            (protocol, false) => write!(f, "{protocol} {} to {} from {from}", self.from, self.to),
         }
     }
 }
 
-/// The rules that a firewall shall have; `sources` tells what each of its zones is here.
-pub(crate) fn wanted(spec: &FirewallSpec, sources: impl Fn(usize) -> Vec<Source>) -> Rules {
+/// The rules that a firewall should have. `sources` returns the resolved sources of the rule at an index.
+pub(crate) fn desired(spec: &FirewallSpec, sources: impl Fn(usize) -> Vec<Source>) -> Rules {
     let rules = spec.rules.iter().enumerate().flat_map(|(number, rule)| {
         let port = i32::from(rule.port.number);
         let protocol = rule.port.protocol.as_str().to_owned();
@@ -67,10 +67,10 @@ pub(crate) fn wanted(spec: &FirewallSpec, sources: impl Fn(usize) -> Vec<Source>
     rules.collect()
 }
 
-/// The rules that are there, each with whether it was made here.
+/// The existing rules, each with whether Castrum created it.
 pub(crate) fn present(permissions: &[IpPermission]) -> Vec<(Rule, bool)> {
-    let marked = |text: Option<&str>| text.is_some_and(|text| text.starts_with(MARK));
-    let of = |permission: &IpPermission| {
+    let marked = |text: Option<&str>| text.is_some_and(|text| text.starts_with(RULE_DESCRIPTION));
+    let rules_of = |permission: &IpPermission| {
         let v4 = permission
             .ip_ranges()
             .iter()
@@ -92,16 +92,16 @@ pub(crate) fn present(permissions: &[IpPermission]) -> Vec<(Rule, bool)> {
         };
         sources.filter_map(|(source, text)| Some((rule(source?), marked(text)))).collect::<Vec<_>>()
     };
-    permissions.iter().flat_map(of).collect()
+    permissions.iter().flat_map(rules_of).collect()
 }
 
-/// A short word for a set of rules, which tells sets apart.
-pub(crate) fn state(rules: &Rules) -> String {
+/// A short digest of a set of rules.
+pub(crate) fn digest(rules: &Rules) -> String {
     let lines: Vec<String> = rules.iter().map(|rule| format!("{rule}\n")).collect();
     Digest::of(lines.concat().as_bytes()).short().to_owned()
 }
 
-/// Rules in the words of the service.
+/// Converts rules to the EC2 API type.
 pub(crate) fn permissions(rules: impl Iterator<Item = Rule>) -> Vec<IpPermission> {
     let permission = |rule: Rule| {
         let all = rule.protocol == "-1";
@@ -109,14 +109,17 @@ pub(crate) fn permissions(rules: impl Iterator<Item = Rule>) -> Vec<IpPermission
         let permission =
             permission.set_from_port((!all).then_some(rule.from)).set_to_port((!all).then_some(rule.to));
         let permission = match rule.source {
-            Source::V4(at) => permission.ip_ranges(IpRange::builder().cidr_ip(at).description(MARK).build()),
-            Source::V6(at) => {
-                permission.ipv6_ranges(Ipv6Range::builder().cidr_ipv6(at).description(MARK).build())
+            Source::V4(at) => {
+                permission.ip_ranges(IpRange::builder().cidr_ip(at).description(RULE_DESCRIPTION).build())
             }
-            Source::Group(at) => permission
-                .user_id_group_pairs(UserIdGroupPair::builder().group_id(at).description(MARK).build()),
-            Source::List(at) => permission
-                .prefix_list_ids(PrefixListId::builder().prefix_list_id(at).description(MARK).build()),
+            Source::V6(at) => permission
+                .ipv6_ranges(Ipv6Range::builder().cidr_ipv6(at).description(RULE_DESCRIPTION).build()),
+            Source::Group(at) => permission.user_id_group_pairs(
+                UserIdGroupPair::builder().group_id(at).description(RULE_DESCRIPTION).build(),
+            ),
+            Source::List(at) => permission.prefix_list_ids(
+                PrefixListId::builder().prefix_list_id(at).description(RULE_DESCRIPTION).build(),
+            ),
         };
         permission.build()
     };
@@ -126,14 +129,14 @@ pub(crate) fn permissions(rules: impl Iterator<Item = Rule>) -> Vec<IpPermission
 #[cfg(test)]
 mod tests {
     use castrum_model::network::{Port, Protocol};
-    use castrum_provider::{FirewallRule, Zone};
+    use castrum_provider::{FirewallRule, TrafficSource};
 
     use super::*;
 
     fn spec(ports: &[u16]) -> FirewallSpec {
         let rule = |number: &u16| FirewallRule {
             port: Port { number: *number, protocol: Protocol::Tcp },
-            from: Zone::World,
+            from: TrafficSource::Anywhere,
         };
         FirewallSpec { network: "n".into(), rules: ports.iter().map(rule).collect() }
     }
@@ -143,36 +146,36 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_is_what_is_there() {
-        let rules = wanted(&spec(&[80, 443]), world);
+    fn rules_round_trip_through_the_ec2_types() {
+        let rules = desired(&spec(&[80, 443]), world);
         assert_eq!(rules.len(), 4);
-        let there = present(&permissions(rules.clone().into_iter()));
-        assert!(there.iter().all(|(_, ours)| *ours));
-        let there: Rules = there.into_iter().map(|(rule, _)| rule).collect();
-        assert_eq!((state(&there), &there), (state(&rules), &rules));
+        let existing = present(&permissions(rules.clone().into_iter()));
+        assert!(existing.iter().all(|(_, ours)| *ours));
+        let existing: Rules = existing.into_iter().map(|(rule, _)| rule).collect();
+        assert_eq!((digest(&existing), &existing), (digest(&rules), &rules));
     }
 
     #[test]
-    fn the_order_and_the_grouping_do_not_matter_and_another_rule_does() {
+    fn rule_digest_ignores_order_and_grouping() {
         let merged = IpPermission::builder().ip_protocol("tcp").from_port(80).to_port(80);
         let merged = merged.ipv6_ranges(Ipv6Range::builder().cidr_ipv6("::/0").build());
         let merged = merged.ip_ranges(IpRange::builder().cidr_ip("0.0.0.0/0").build()).build();
-        let there = present(&[merged]);
-        assert!(there.iter().all(|(_, ours)| !ours), "a rule without the mark is somebody else's");
-        let there: Rules = there.into_iter().map(|(rule, _)| rule).collect();
-        assert_eq!(state(&there), state(&wanted(&spec(&[80]), world)));
-        assert_ne!(state(&there), state(&wanted(&spec(&[81]), world)));
+        let existing = present(&[merged]);
+        assert!(existing.iter().all(|(_, ours)| !ours), "a rule without Castrum's description is foreign");
+        let existing: Rules = existing.into_iter().map(|(rule, _)| rule).collect();
+        assert_eq!(digest(&existing), digest(&desired(&spec(&[80]), world)));
+        assert_ne!(digest(&existing), digest(&desired(&spec(&[81]), world)));
     }
 
     #[test]
-    fn a_rule_says_what_it_lets_in() {
+    fn rule_display_shows_protocol_port_and_source() {
         let foreign = IpPermission::builder().ip_protocol("tcp").from_port(9999).to_port(9999);
         let foreign = foreign.ip_ranges(IpRange::builder().cidr_ip("0.0.0.0/0").build()).build();
-        assert_eq!(present(&[foreign])[0].0.to_string(), "tcp 9999 in from 0.0.0.0/0");
+        assert_eq!(present(&[foreign])[0].0.to_string(), "tcp 9999 from 0.0.0.0/0");
         let all = IpPermission::builder().ip_protocol("-1");
         let all = all.user_id_group_pairs(UserIdGroupPair::builder().group_id("sg-1").build()).build();
         let rule = present(&[all])[0].0.clone();
-        assert_eq!(rule.to_string(), "everything in from sg-1");
+        assert_eq!(rule.to_string(), "all traffic from sg-1");
         let again = permissions(std::iter::once(rule));
         assert_eq!((again[0].from_port(), again[0].to_port()), (None, None));
     }

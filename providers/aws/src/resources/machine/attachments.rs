@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{Instance, Volume};
 use castrum_model::names::{Digest, ResourceKind};
-use castrum_provider::{Failure, MachineSpec, Wanted};
+use castrum_provider::{EnsureRequest, Failure, MachineSpec};
 
-use crate::failure::{fault, invalid, not_ours, not_ready};
-use crate::list::{Part, Scope};
+use crate::failure::{api_error, invalid, not_owned, not_ready};
+use crate::list::{OwnedObject, Scope};
 use crate::resources::address::{self, ADDRESS};
 use crate::resources::firewall::GROUP;
 use crate::resources::key::KEY;
@@ -15,12 +15,12 @@ use crate::resources::load_balancer::list::{Balancers, TARGETS, deregister, list
 use crate::resources::placement::PLACEMENT;
 use crate::resources::subnet::SUBNET;
 use crate::resources::volume::{self, VOLUME};
-use crate::site::Place;
-use crate::wait::Pauses;
+use crate::site::AwsProvider;
+use crate::wait::Backoff;
 
-/// The ids of what a machine is attached to.
+/// The AWS ids of the resources that a machine is attached to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Things {
+pub(crate) struct AttachmentIds {
     pub(crate) subnet: String,
     pub(crate) groups: Vec<String>,
     pub(crate) address: Option<String>,
@@ -30,42 +30,42 @@ pub(crate) struct Things {
     pub(crate) targets: Vec<String>,
 }
 
-/// What of it can change while the machine lives, each as a short word.
+/// Short digests of the attachments that can change during an instance's lifetime.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct AttachmentDigests {
     firewalls: String,
     address: String,
     volumes: String,
     targets: String,
 }
 
-fn word<'a>(ids: impl Iterator<Item = &'a str>) -> String {
+fn digest_ids<'a>(ids: impl Iterator<Item = &'a str>) -> String {
     let ids: BTreeSet<&str> = ids.collect();
     Digest::of(ids.into_iter().collect::<Vec<_>>().join(" ").as_bytes()).as_str()[..8].to_owned()
 }
 
-impl State {
-    /// The state of a machine that is attached as declared.
-    pub(crate) fn of(things: &Things, instance: &Instance) -> Self {
-        // Without a firewall of its own it carries the network's.
+impl AttachmentDigests {
+    /// The digests for an instance that is attached as declared.
+    pub(crate) fn of(attached_ids: &AttachmentIds, instance: &Instance) -> Self {
+        // An instance without declared firewalls has the VPC's default security group.
         let groups = groups_of(instance);
-        let wanted: BTreeSet<&str> = things.groups.iter().map(String::as_str).collect();
+        let desired: BTreeSet<&str> = attached_ids.groups.iter().map(String::as_str).collect();
         Self {
-            firewalls: word(if wanted.is_empty() { groups } else { wanted }.into_iter()),
-            address: word(things.address.as_deref().into_iter()),
-            volumes: word(things.volumes.iter().map(String::as_str)),
-            targets: word(things.targets.iter().map(String::as_str)),
+            firewalls: digest_ids(if desired.is_empty() { groups } else { desired }.into_iter()),
+            address: digest_ids(attached_ids.address.as_deref().into_iter()),
+            volumes: digest_ids(attached_ids.volumes.iter().map(String::as_str)),
+            targets: digest_ids(attached_ids.targets.iter().map(String::as_str)),
         }
     }
 
-    /// As it is written down.
-    pub(crate) fn text(&self) -> String {
+    /// The value of the state tag.
+    pub(crate) fn to_tag(&self) -> String {
         format!("f:{} a:{} v:{} b:{}", self.firewalls, self.address, self.volumes, self.targets)
     }
 
-    /// Whether what was written down may name groups of targets.
+    /// Whether the state tag allows that the instance is registered with target groups.
     pub(crate) fn may_have_targets(text: Option<&str>) -> bool {
-        text.is_none_or(|text| !text.contains(&format!("b:{}", word(std::iter::empty()))))
+        text.is_none_or(|text| !text.contains(&format!("b:{}", digest_ids(std::iter::empty()))))
     }
 }
 
@@ -73,197 +73,227 @@ fn groups_of(instance: &Instance) -> BTreeSet<&str> {
     instance.security_groups().iter().filter_map(|group| group.group_id()).collect()
 }
 
-/// The volumes of an instance beside its root disk.
+/// The ids of an instance's volumes, except the root volume.
 fn volumes_of(instance: &Instance) -> impl Iterator<Item = &str> {
     let root = instance.root_device_name();
     let others = instance.block_device_mappings().iter().filter(move |mapping| mapping.device_name() != root);
     others.filter_map(|mapping| mapping.ebs()?.volume_id())
 }
 
-/// What else a look found, where it was not blind to it.
+/// Other listings needed for drift detection. A field is `None` if its listing is unavailable.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Around<'a> {
-    /// The allocation and the machine of each address.
-    pub(crate) addresses: Option<&'a [Part<aws_sdk_ec2::types::Address>]>,
+pub(crate) struct RelatedListings<'a> {
+    /// The Elastic IP addresses, each with its associated instance.
+    pub(crate) addresses: Option<&'a [OwnedObject<aws_sdk_ec2::types::Address>]>,
     pub(crate) balancers: Option<&'a Balancers>,
 }
 
-/// What differs between what was written down and what is there.
-pub(crate) fn drift(instance: &Part<Instance>, around: Around<'_>) -> Vec<&'static str> {
-    let Some(text) = instance.label.state.as_deref() else { return vec!["it is not attached in whole yet"] };
+/// The differences between the attachments in the state tag and the actual ones.
+pub(crate) fn drift(instance: &OwnedObject<Instance>, related: RelatedListings<'_>) -> Vec<&'static str> {
+    let Some(text) = instance.label.state.as_deref() else {
+        return vec!["its attachments are not complete yet"];
+    };
     let differs = |key: &str, now: String| !text.contains(&format!("{key}:{now}"));
     let mut found = Vec::new();
-    if differs("f", word(groups_of(&instance.it).into_iter())) {
-        found.push("it carries other firewalls than declared");
+    if differs("f", digest_ids(groups_of(&instance.inner).into_iter())) {
+        found.push("its firewalls differ from the declared ones");
     }
-    if differs("v", word(volumes_of(&instance.it))) {
-        found.push("other volumes are attached to it than declared");
+    if differs("v", digest_ids(volumes_of(&instance.inner))) {
+        found.push("its volumes differ from the declared ones");
     }
-    if let Some(addresses) = around.addresses {
-        let here = addresses.iter().filter(|address| address.it.instance_id() == Some(&instance.id));
-        if differs("a", word(here.map(|address| address.id.as_str()))) {
-            found.push("it has another public address than declared");
+    if let Some(addresses) = related.addresses {
+        let here = addresses.iter().filter(|address| address.inner.instance_id() == Some(&instance.id));
+        if differs("a", digest_ids(here.map(|address| address.id.as_str()))) {
+            found.push("its public address differs from the declared one");
         }
     }
-    if let Some(balancers) = around.balancers {
-        let here = balancers.targets.iter().filter(|targets| targets.it.machines.contains(&instance.id));
-        if differs("b", word(here.map(|targets| targets.id.as_str()))) {
-            found.push("other load balancers hand on to it than declared");
+    if let Some(balancers) = related.balancers {
+        let here = balancers.targets.iter().filter(|targets| targets.inner.machines.contains(&instance.id));
+        if differs("b", digest_ids(here.map(|targets| targets.id.as_str()))) {
+            found.push("its load balancers differ from the declared ones");
         }
     }
     found
 }
 
-/// The ids behind the names.
-pub(crate) async fn resolve(place: &Place, wanted: &Wanted, spec: &MachineSpec) -> Result<Things, Failure> {
+/// Resolves the names of a machine's attachments to AWS ids.
+pub(crate) async fn resolve(
+    aws: &AwsProvider,
+    request: &EnsureRequest,
+    spec: &MachineSpec,
+) -> Result<AttachmentIds, Failure> {
     let attached = &spec.attached;
     let Some(subnet) = &attached.subnet else {
-        let text = format!("`{}` is attached to no subnet, and every machine here is in one", wanted.path);
-        return Err(invalid(text).with_hint("bring Castrum up to date: it has to ask for subnets"));
+        let text = format!("`{}` has no subnet, but every EC2 instance needs one", request.path);
+        return Err(invalid(text).with_hint("upgrade Castrum to a version that requests subnets"));
     };
     let one = async |kind, part, name: Option<&String>| match name {
-        Some(name) => place.resolve(&place.path(kind, name), part).await.map(Some),
+        Some(name) => aws.resolve(&aws.path(kind, name), part).await.map(Some),
         None => Ok(None),
     };
-    let targets = place.resolve_all(ResourceKind::LoadBalancer, TARGETS, &attached.balancers).await?;
-    Ok(Things {
-        subnet: place.resolve(&place.path(ResourceKind::Subnet, subnet), SUBNET).await?,
-        groups: place.resolve_all(ResourceKind::Firewall, GROUP, &attached.firewalls).await?,
+    let targets = aws.resolve_all(ResourceKind::LoadBalancer, TARGETS, &attached.balancers).await?;
+    Ok(AttachmentIds {
+        subnet: aws.resolve(&aws.path(ResourceKind::Subnet, subnet), SUBNET).await?,
+        groups: aws.resolve_all(ResourceKind::Firewall, GROUP, &attached.firewalls).await?,
         address: one(ResourceKind::Address, ADDRESS, attached.address.as_ref()).await?,
         key: one(ResourceKind::Key, KEY, attached.key.as_ref()).await?,
         placement: one(ResourceKind::Placement, PLACEMENT, attached.placement.as_ref()).await?,
-        volumes: place.resolve_all(ResourceKind::Volume, VOLUME, &attached.volumes).await?,
+        volumes: aws.resolve_all(ResourceKind::Volume, VOLUME, &attached.volumes).await?,
         targets: targets.iter().flat_map(|all| all.split_whitespace()).map(str::to_owned).collect(),
     })
 }
 
-/// Attaches a running instance as declared. Whether anything was to do.
+/// Reconciles the attachments of a running instance. Returns whether anything changed.
 pub(crate) async fn ensure(
-    place: &Place,
-    instance: &Part<Instance>,
-    things: &Things,
+    aws: &AwsProvider,
+    instance: &OwnedObject<Instance>,
+    attached_ids: &AttachmentIds,
 ) -> Result<bool, Failure> {
-    let mut touched = ensure_groups(place, instance, things).await?;
-    touched |= ensure_address(place, instance, things).await?;
-    touched |= ensure_volumes(place, instance, things).await?;
-    touched |= ensure_targets(place, instance, things).await?;
-    Ok(touched)
+    let mut changed = ensure_groups(aws, instance, attached_ids).await?;
+    changed |= ensure_address(aws, instance, attached_ids).await?;
+    changed |= ensure_volumes(aws, instance, attached_ids).await?;
+    changed |= ensure_targets(aws, instance, attached_ids).await?;
+    Ok(changed)
 }
 
-async fn ensure_groups(place: &Place, instance: &Part<Instance>, things: &Things) -> Result<bool, Failure> {
-    let wanted: BTreeSet<&str> = things.groups.iter().map(String::as_str).collect();
-    if wanted.is_empty() || wanted == groups_of(&instance.it) {
+async fn ensure_groups(
+    aws: &AwsProvider,
+    instance: &OwnedObject<Instance>,
+    attached_ids: &AttachmentIds,
+) -> Result<bool, Failure> {
+    let desired: BTreeSet<&str> = attached_ids.groups.iter().map(String::as_str).collect();
+    if desired.is_empty() || desired == groups_of(&instance.inner) {
         return Ok(false);
     }
-    let groups = Some(things.groups.clone());
-    let call = place.ec2.modify_instance_attribute().instance_id(&instance.id).set_groups(groups);
-    call.send().await.map_err(fault("ModifyInstanceAttribute"))?;
+    let groups = Some(attached_ids.groups.clone());
+    let call = aws.ec2.modify_instance_attribute().instance_id(&instance.id).set_groups(groups);
+    call.send().await.map_err(api_error("ModifyInstanceAttribute"))?;
     Ok(true)
 }
 
-async fn ensure_address(place: &Place, instance: &Part<Instance>, things: &Things) -> Result<bool, Failure> {
-    let all = place.addresses(Scope::All).await?;
-    let mut touched = false;
+async fn ensure_address(
+    aws: &AwsProvider,
+    instance: &OwnedObject<Instance>,
+    attached_ids: &AttachmentIds,
+) -> Result<bool, Failure> {
+    let all = aws.addresses(Scope::All).await?;
+    let mut changed = false;
     for address in &all {
-        if address.it.instance_id() == Some(&instance.id) && things.address.as_ref() != Some(&address.id) {
-            address::disassociate(place, &address.it).await?;
-            touched = true;
+        if address.inner.instance_id() == Some(&instance.id)
+            && attached_ids.address.as_ref() != Some(&address.id)
+        {
+            address::disassociate(aws, &address.inner).await?;
+            changed = true;
         }
     }
-    let Some(wanted) = &things.address else { return Ok(touched) };
-    let there = all.iter().find(|address| address.id == *wanted);
-    match there.map(|address| address.it.instance_id().filter(|id| !id.is_empty())) {
-        Some(Some(holder)) if holder == instance.id => Ok(touched),
+    let Some(desired) = &attached_ids.address else { return Ok(changed) };
+    let existing = all.iter().find(|address| address.id == *desired);
+    match existing.map(|address| address.inner.instance_id().filter(|id| !id.is_empty())) {
+        Some(Some(holder)) if holder == instance.id => Ok(changed),
         Some(Some(holder)) => {
-            Err(not_ready(format!("the address of {} is still held by {holder}", instance.id)))
+            Err(not_ready(format!("the address for {} is still associated with {holder}", instance.id)))
         }
         _ => {
-            let call = place.ec2.associate_address().allocation_id(wanted).instance_id(&instance.id);
-            call.allow_reassociation(false).send().await.map_err(fault("AssociateAddress"))?;
+            let call = aws.ec2.associate_address().allocation_id(desired).instance_id(&instance.id);
+            call.allow_reassociation(false).send().await.map_err(api_error("AssociateAddress"))?;
             Ok(true)
         }
     }
 }
 
-/// The name of the `number`-th further disk, as the service wants to have one; the system names it otherwise.
+/// The device name that the API requires for data disk `number`. The guest OS uses a different name.
 pub(crate) fn device(number: usize) -> Option<String> {
     let letter = (b'f'..=b'p').nth(number)?;
     Some(format!("/dev/sd{}", char::from(letter)))
 }
 
-async fn ensure_volumes(place: &Place, instance: &Part<Instance>, things: &Things) -> Result<bool, Failure> {
-    let there: Vec<&str> = volumes_of(&instance.it).collect();
-    let mut touched = false;
-    if there.iter().any(|id| !things.volumes.iter().any(|wanted| wanted == id)) {
-        let ours = place.volumes(Scope::All).await?;
-        for id in there.iter().filter(|id| !things.volumes.iter().any(|wanted| wanted == *id)) {
+async fn ensure_volumes(
+    aws: &AwsProvider,
+    instance: &OwnedObject<Instance>,
+    attached_ids: &AttachmentIds,
+) -> Result<bool, Failure> {
+    let existing: Vec<&str> = volumes_of(&instance.inner).collect();
+    let mut changed = false;
+    if existing.iter().any(|id| !attached_ids.volumes.iter().any(|desired| desired == id)) {
+        let ours = aws.volumes(Scope::All).await?;
+        for id in existing.iter().filter(|id| !attached_ids.volumes.iter().any(|desired| desired == *id)) {
             if !ours.iter().any(|volume| volume.id == **id && volume.label.path.kind == ResourceKind::Volume)
             {
-                let text = format!("the volume {id} is attached to {}, and is not ours", instance.id);
-                return Err(not_ours(text).with_hint("detach it there"));
+                let text =
+                    format!("volume {id} is attached to {} but does not belong to this cluster", instance.id);
+                return Err(not_owned(text).with_hint("detach the volume manually"));
             }
-            volume::detach(place, id, &instance.id).await?;
-            touched = true;
+            volume::detach(aws, id, &instance.id).await?;
+            changed = true;
         }
     }
-    for (number, id) in things.volumes.iter().enumerate() {
-        if there.contains(&id.as_str()) {
+    for (number, id) in attached_ids.volumes.iter().enumerate() {
+        if existing.contains(&id.as_str()) {
             continue;
         }
         let device = device(number).ok_or_else(|| {
-            invalid(format!("{} has more further disks than the service has names for", instance.id))
-                .with_hint("give it at most eleven")
+            invalid(format!("{} has too many data disks", instance.id))
+                .with_hint("declare at most 11 `disks`")
         })?;
-        attach_volume(place, id, &instance.id, &device).await?;
-        touched = true;
+        attach_volume(aws, id, &instance.id, &device).await?;
+        changed = true;
     }
-    Ok(touched)
+    Ok(changed)
 }
 
-async fn attach_volume(place: &Place, id: &str, instance: &str, device: &str) -> Result<(), Failure> {
-    let call = place.ec2.attach_volume().volume_id(id).instance_id(instance).device(device);
-    match call.send().await.map_err(fault("AttachVolume")) {
-        Err(fault) if fault.is(&["VolumeInUse"]) => {}
+async fn attach_volume(aws: &AwsProvider, id: &str, instance: &str, device: &str) -> Result<(), Failure> {
+    let call = aws.ec2.attach_volume().volume_id(id).instance_id(instance).device(device);
+    match call.send().await.map_err(api_error("AttachVolume")) {
+        Err(fault) if fault.has_code(&["VolumeInUse"]) => {}
         attached => drop(attached?),
     }
-    let mut pauses = Pauses::new();
+    let mut backoff = Backoff::new();
     loop {
         let found =
-            place.ec2.describe_volumes().volume_ids(id).send().await.map_err(fault("DescribeVolumes"))?;
-        match found.volumes().first().and_then(|volume: &Volume| volume::holder(volume)) {
+            aws.ec2.describe_volumes().volume_ids(id).send().await.map_err(api_error("DescribeVolumes"))?;
+        match found.volumes().first().and_then(|volume: &Volume| volume::attached_instance(volume)) {
             Some(holder) if holder == instance => return Ok(()),
             Some(holder) => return Err(not_ready(format!("the volume {id} is still attached to {holder}"))),
-            None => pauses.pause(|| format!("the volume {id} is being attached")).await?,
+            None => backoff.wait(|| format!("the volume {id} is being attached")).await?,
         }
     }
 }
 
-async fn ensure_targets(place: &Place, instance: &Part<Instance>, things: &Things) -> Result<bool, Failure> {
-    let mut touched = false;
-    for targets in &things.targets {
-        if !registered(place, targets).await?.contains(&instance.id) {
-            register(place, targets, &instance.id).await?;
-            touched = true;
+async fn ensure_targets(
+    aws: &AwsProvider,
+    instance: &OwnedObject<Instance>,
+    attached_ids: &AttachmentIds,
+) -> Result<bool, Failure> {
+    let mut changed = false;
+    for targets in &attached_ids.targets {
+        if !registered(aws, targets).await?.contains(&instance.id) {
+            register(aws, targets, &instance.id).await?;
+            changed = true;
         }
     }
-    let told = instance.label.state.as_deref();
-    let same = told.is_some_and(|text| text.ends_with(&State::of(things, &instance.it).targets));
-    if told.is_some() && !same && State::may_have_targets(told) {
-        touched |= release(place, &instance.id, &things.targets).await?;
+    let recorded = instance.label.state.as_deref();
+    let same = recorded
+        .is_some_and(|text| text.ends_with(&AttachmentDigests::of(attached_ids, &instance.inner).targets));
+    if recorded.is_some() && !same && AttachmentDigests::may_have_targets(recorded) {
+        changed |= deregister_except(aws, &instance.id, &attached_ids.targets).await?;
     }
-    Ok(touched)
+    Ok(changed)
 }
 
-/// Takes a machine out of all groups of targets but these.
-pub(crate) async fn release(place: &Place, instance: &str, but: &[String]) -> Result<bool, Failure> {
-    let mut touched = false;
-    for targets in list(place, Scope::All).await?.targets {
-        if targets.it.machines.contains(instance) && !but.contains(&targets.id) {
-            deregister(place, &targets.id, instance).await?;
-            touched = true;
+/// Deregisters an instance from all target groups except those in `keep`.
+pub(crate) async fn deregister_except(
+    aws: &AwsProvider,
+    instance: &str,
+    keep: &[String],
+) -> Result<bool, Failure> {
+    let mut changed = false;
+    for targets in list(aws, Scope::All).await?.targets {
+        if targets.inner.machines.contains(instance) && !keep.contains(&targets.id) {
+            deregister(aws, &targets.id, instance).await?;
+            changed = true;
         }
     }
-    Ok(touched)
+    Ok(changed)
 }
 
 #[cfg(test)]
@@ -272,58 +302,63 @@ mod tests {
     use castrum_model::names::ClusterId;
 
     use super::*;
-    use crate::labels::{Label, tags, with_state};
+    use crate::labels::{OwnerTags, tags, with_state};
 
-    fn instance(groups: &[&str], state: Option<&State>) -> Part<Instance> {
+    fn instance(groups: &[&str], state: Option<&AttachmentDigests>) -> OwnedObject<Instance> {
         let (cluster, path) =
             (ClusterId::from_bytes([7; 6]), "here/machine/agents-1".parse().expect("a path"));
         let mut tags = tags(&cluster, &path, &Digest::of(b"spec"), "instance");
         if let Some(state) = state {
-            tags = with_state(tags, &state.text());
+            tags = with_state(tags, &state.to_tag());
         }
         let label =
-            Label::read(&cluster, tags.iter().map(|(key, value)| (*key, value.as_str()))).expect("ours");
+            OwnerTags::read(&cluster, tags.iter().map(|(key, value)| (*key, value.as_str()))).expect("ours");
         let groups = groups.iter().map(|id| GroupIdentifier::builder().group_id(*id).build()).collect();
         let it = Instance::builder().instance_id("i-1").set_security_groups(Some(groups)).build();
-        Part { label, id: "i-1".to_owned(), it }
+        OwnedObject { label, id: "i-1".to_owned(), inner: it }
     }
 
-    fn things(groups: &[&str], targets: &[&str]) -> Things {
+    fn attachment_ids(groups: &[&str], targets: &[&str]) -> AttachmentIds {
         let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
-        Things { groups: texts(groups), targets: texts(targets), ..Things::default() }
+        AttachmentIds { groups: texts(groups), targets: texts(targets), ..AttachmentIds::default() }
     }
 
     #[test]
-    fn what_was_attached_as_declared_has_not_drifted() {
-        let state = State::of(&things(&["sg-2", "sg-1"], &[]), &instance(&[], None).it);
-        assert!(drift(&instance(&["sg-1", "sg-2"], Some(&state)), Around::default()).is_empty());
+    fn declared_attachments_show_no_drift() {
+        let state =
+            AttachmentDigests::of(&attachment_ids(&["sg-2", "sg-1"], &[]), &instance(&[], None).inner);
+        assert!(drift(&instance(&["sg-1", "sg-2"], Some(&state)), RelatedListings::default()).is_empty());
         let balancers = Balancers::default();
-        let around = Around { addresses: Some(&[]), balancers: Some(&balancers) };
-        assert!(drift(&instance(&["sg-1", "sg-2"], Some(&state)), around).is_empty());
+        let related = RelatedListings { addresses: Some(&[]), balancers: Some(&balancers) };
+        assert!(drift(&instance(&["sg-1", "sg-2"], Some(&state)), related).is_empty());
     }
 
     #[test]
-    fn another_firewall_and_a_lost_registration_show() {
-        let state = State::of(&things(&["sg-1"], &["arn-1"]), &instance(&[], None).it);
-        let other = drift(&instance(&["sg-1", "sg-9"], Some(&state)), Around::default());
-        assert_eq!(other, ["it carries other firewalls than declared"]);
+    fn extra_firewall_and_lost_target_registration_are_drift() {
+        let state = AttachmentDigests::of(&attachment_ids(&["sg-1"], &["arn-1"]), &instance(&[], None).inner);
+        let other = drift(&instance(&["sg-1", "sg-9"], Some(&state)), RelatedListings::default());
+        assert_eq!(other, ["its firewalls differ from the declared ones"]);
         let balancers = Balancers::default();
-        let around = Around { addresses: None, balancers: Some(&balancers) };
-        let lost = drift(&instance(&["sg-1"], Some(&state)), around);
-        assert_eq!(lost, ["other load balancers hand on to it than declared"]);
-        assert_eq!(drift(&instance(&["sg-1"], None), around), ["it is not attached in whole yet"]);
+        let related = RelatedListings { addresses: None, balancers: Some(&balancers) };
+        let lost = drift(&instance(&["sg-1"], Some(&state)), related);
+        assert_eq!(lost, ["its load balancers differ from the declared ones"]);
+        assert_eq!(drift(&instance(&["sg-1"], None), related), ["its attachments are not complete yet"]);
     }
 
     #[test]
-    fn targets_are_looked_for_only_where_there_may_be_some() {
+    fn state_tag_shows_whether_target_groups_need_checking() {
         let empty = instance(&[], None);
-        assert!(!State::may_have_targets(Some(&State::of(&things(&[], &[]), &empty.it).text())));
-        assert!(State::may_have_targets(Some(&State::of(&things(&[], &["arn-1"]), &empty.it).text())));
-        assert!(State::may_have_targets(None));
+        assert!(!AttachmentDigests::may_have_targets(Some(
+            &AttachmentDigests::of(&attachment_ids(&[], &[]), &empty.inner).to_tag()
+        )));
+        assert!(AttachmentDigests::may_have_targets(Some(
+            &AttachmentDigests::of(&attachment_ids(&[], &["arn-1"]), &empty.inner).to_tag()
+        )));
+        assert!(AttachmentDigests::may_have_targets(None));
     }
 
     #[test]
-    fn there_are_eleven_names_for_further_disks() {
+    fn at_most_eleven_data_disks_have_device_names() {
         assert_eq!(device(0).as_deref(), Some("/dev/sdf"));
         assert_eq!(device(10).as_deref(), Some("/dev/sdp"));
         assert_eq!(device(11), None);

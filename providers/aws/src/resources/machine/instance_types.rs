@@ -2,12 +2,11 @@
 
 use castrum_model::resource::Size;
 
-/// A type of instance: its name, its processors and its memory in MiB.
+/// An instance type: its name, vCPUs and memory in MiB.
 pub(crate) type InstanceType = (&'static str, u32, u64);
 
-/// Types of the current generation for x86-64, in the order in which they are preferred: by price, so that the first that
-/// is large enough is taken. Of types of the same size the cheaper family comes first: one that lends its processors,
-/// then one of the general purpose. Smaller ones than these do not hold a node.
+/// Current-generation x86-64 types in order of preference, which follows price. Among types of the same size,
+/// burstable families come before general-purpose ones. Smaller types cannot run a node.
 pub(crate) const TYPES: [InstanceType; 39] = [
     ("t3.micro", 2, 1024),
     ("t3.small", 2, 2048),
@@ -65,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_that_fits_is_taken() {
+    fn smallest_sufficient_instance_type_is_chosen() {
         for (cpus, memory, name) in [
             (1, 512, "t3.micro"),
             (1, 1024, "t3.micro"),
@@ -77,13 +76,13 @@ mod tests {
             (8, 40_000, "r7i.2xlarge"),
             (400, 1, "u7i-6tb.112xlarge"),
         ] {
-            assert_eq!(chosen(cpus, memory), Some(name), "{cpus} processors and {memory} MiB");
+            assert_eq!(chosen(cpus, memory), Some(name), "{cpus} CPUs and {memory} MiB");
         }
         assert_eq!(chosen(449, 1), None);
     }
 
     #[test]
-    fn each_type_stands_there_once_and_smaller_ones_come_first() {
+    fn instance_types_are_unique_and_sorted_by_cpus() {
         let names: std::collections::BTreeSet<_> = TYPES.iter().map(|(name, ..)| name).collect();
         assert_eq!(names.len(), TYPES.len());
         assert!(TYPES.is_sorted_by_key(|(_, cpus, _)| *cpus));

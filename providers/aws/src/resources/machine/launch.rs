@@ -11,18 +11,18 @@ use base64::prelude::BASE64_STANDARD;
 use castrum_model::boot::USER_DATA_LIMIT;
 use castrum_model::names::Role;
 use castrum_model::resource::MachineSettings;
-use castrum_provider::{BootData, Failure, MachineSpec, Wanted};
+use castrum_provider::{EnsureRequest, Failure, MachineSpec, UserData};
 
-use crate::failure::{fault, invalid, not_ready};
-use crate::images::{image_of, root_of};
+use crate::failure::{api_error, invalid, not_ready};
+use crate::images::{resolve_image, root_volume_of};
 use crate::labels::{pending, tagged};
-use crate::list::{INSTANCE, Part, Scope};
-use crate::resources::machine::attachments::Things;
-use crate::resources::machine::{alive, instance_types, living};
+use crate::list::{INSTANCE, OwnedObject, Scope};
+use crate::resources::machine::attachments::AttachmentIds;
+use crate::resources::machine::{alive, instance_types, live};
 use crate::resources::volume::gib;
 use crate::settings::Settings;
-use crate::site::{LIVES, Place};
-use crate::wait::Pauses;
+use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
+use crate::wait::Backoff;
 
 fn is_spot(settings: &Settings, role: Role) -> bool {
     settings.spot && role != Role::Master
@@ -32,159 +32,169 @@ fn is_spot(settings: &Settings, role: Role) -> bool {
 pub(crate) fn machine_settings(settings: &Settings, role: Role) -> MachineSettings {
     let values = [
         ("instanceProfile", settings.instance_profile.as_deref()),
-        ("instanceType", settings.instance_type.of(role)),
+        ("instanceType", settings.instance_type.for_role(role)),
         ("spot", is_spot(settings, role).then_some("true")),
     ];
     values.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))).collect()
 }
 
-/// The type that a machine becomes: the one that the site names, or the smallest that fits.
-pub(crate) fn type_of(place: &Place, spec: &MachineSpec) -> Result<String, Failure> {
-    if let Some(named) = place.settings.instance_type.of(spec.role) {
+/// The instance type for a machine: the site's `instanceType`, or else the smallest that fits.
+pub(crate) fn instance_type_for(aws: &AwsProvider, spec: &MachineSpec) -> Result<String, Failure> {
+    if let Some(named) = aws.settings.instance_type.for_role(spec.role) {
         return Ok(named.to_owned());
     }
     let size = &spec.size;
     instance_types::choose(size).map(str::to_owned).ok_or_else(|| {
         let text = format!(
-            "no type of instance has {} processors and {} MiB of memory, as `{}` needs",
+            "no instance type has the {} CPUs and {} MiB of memory that `{}` needs",
             size.cpus, size.memory_mib, spec.node
         );
-        invalid(text).with_hint("make it smaller, or name a type with `instanceType` of the site")
+        invalid(text).with_hint("reduce the machine's size, or set the site's `instanceType`")
     })
 }
 
-/// Boot data as the service takes it. Whoever brings none took the machine for one that exists: made without, it would boot
-/// into nothing and never be heard of.
-fn user_data(wanted: &Wanted) -> Result<String, Failure> {
-    let Some(text) = wanted.boot_data.as_ref().map(BootData::expose) else {
-        let text = format!("`{}` is not there, and nothing was given for it to boot with", wanted.path);
-        return Err(not_ready(text).with_hint("the next look at the place shows it missing, and it is made"));
+/// Encodes the user data for EC2. Fails if there is none: the caller then expected the machine to exist, and
+/// an instance without user data would never join the cluster.
+fn encode_user_data(request: &EnsureRequest) -> Result<String, Failure> {
+    let Some(text) = request.user_data.as_ref().map(UserData::expose) else {
+        let text =
+            format!("`{}` does not exist, and the request has no user data to create it with", request.path);
+        return Err(not_ready(text).with_hint("the next refresh detects the missing machine and creates it"));
     };
     if text.len() > USER_DATA_LIMIT {
         let size = text.len();
         let text = format!(
-            "the boot data of `{}` has {size} bytes, and the service takes {USER_DATA_LIMIT} at the most",
-            wanted.path
+            "the user data of `{}` has {size} bytes, but EC2 accepts at most {USER_DATA_LIMIT}",
+            request.path
         );
-        return Err(invalid(text).with_hint("shorten what the blueprint adds to the boot of its nodes"));
+        return Err(
+            invalid(text).with_hint("shorten the boot configuration that the blueprint adds to its nodes")
+        );
     }
     Ok(BASE64_STANDARD.encode(text))
 }
 
-/// The call that makes the instance, but for its token.
-async fn request(
-    place: &Place,
-    wanted: &Wanted,
+/// Builds the `RunInstances` call, without a client token.
+async fn build_run_instances(
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &MachineSpec,
-    things: &Things,
+    attached_ids: &AttachmentIds,
 ) -> Result<RunInstancesFluentBuilder, Failure> {
-    let image = image_of(place, spec.image.as_deref()).await?;
-    let root = root_of(place, &image).await?;
+    let image = resolve_image(aws, spec.image.as_deref()).await?;
+    let root = root_volume_of(aws, &image).await?;
     let disk =
         EbsBlockDevice::builder().volume_type(VolumeType::Gp3).encrypted(true).delete_on_termination(true);
     let disk = disk.volume_size(gib(spec.size.disk_gib).max(root.gib)).build();
     let metadata = InstanceMetadataOptionsRequest::builder().http_tokens(HttpTokensState::Required);
     let metadata =
         metadata.http_put_response_hop_limit(2).http_endpoint(InstanceMetadataEndpointState::Enabled);
-    let kind = InstanceType::from(type_of(place, spec)?.as_str());
-    let call = place.ec2.run_instances().min_count(1).max_count(1).image_id(image).instance_type(kind);
+    let kind = InstanceType::from(instance_type_for(aws, spec)?.as_str());
+    let call = aws.ec2.run_instances().min_count(1).max_count(1).image_id(image).instance_type(kind);
     let call = call.metadata_options(metadata.build());
     let call =
         call.block_device_mappings(BlockDeviceMapping::builder().device_name(root.device).ebs(disk).build());
-    let call = call.user_data(user_data(wanted)?).subnet_id(&things.subnet).set_key_name(things.key.clone());
-    let groups = (!things.groups.is_empty()).then(|| things.groups.clone());
+    let call = call
+        .user_data(encode_user_data(request)?)
+        .subnet_id(&attached_ids.subnet)
+        .set_key_name(attached_ids.key.clone());
+    let groups = (!attached_ids.groups.is_empty()).then(|| attached_ids.groups.clone());
     let call = call.set_security_group_ids(groups);
-    let placement = things.placement.as_ref().map(|name| Placement::builder().group_name(name).build());
-    let profile = place.settings.instance_profile.as_ref();
+    let placement = attached_ids.placement.as_ref().map(|name| Placement::builder().group_name(name).build());
+    let profile = aws.settings.instance_profile.as_ref();
     let profile = profile.map(|name| IamInstanceProfileSpecification::builder().name(name).build());
     let call = call.set_placement(placement).set_iam_instance_profile(profile);
-    let spot = is_spot(&place.settings, spec.role);
+    let spot = is_spot(&aws.settings, spec.role);
     let market = InstanceMarketOptionsRequest::builder().market_type(MarketType::Spot).build();
     let call = call.set_instance_market_options(spot.then_some(market));
     let mut parts = vec![(ResourceType::Volume, "root-disk"), (ResourceType::NetworkInterface, "interface")];
     if spot {
         parts.push((ResourceType::SpotInstancesRequest, "spot-request"));
     }
-    let mut tags = vec![pending(ResourceType::Instance, &place.tags(wanted, INSTANCE))];
-    tags.extend(parts.into_iter().map(|(kind, part)| tagged(kind, &place.tags(wanted, part))));
+    let mut tags = vec![pending(ResourceType::Instance, &aws.tags(request, INSTANCE))];
+    tags.extend(parts.into_iter().map(|(kind, part)| tagged(kind, &aws.tags(request, part))));
     Ok(call.set_tag_specifications(Some(tags)))
 }
 
-/// The first life whose token no dead instance had.
-fn next_life<'a>(prefix: &str, dead: impl Iterator<Item = &'a Instance>) -> u32 {
-    let lives = dead.filter_map(|it| it.client_token()?.strip_prefix(prefix)?.parse::<u32>().ok());
-    lives.max().map_or(0, |last| last + 1)
+/// The lowest token sequence number above those of all terminated instances.
+fn next_token_sequence<'a>(prefix: &str, dead: impl Iterator<Item = &'a Instance>) -> u32 {
+    let sequences = dead.filter_map(|it| it.client_token()?.strip_prefix(prefix)?.parse::<u32>().ok());
+    sequences.max().map_or(0, |last| last + 1)
 }
 
-/// What came of sending the call under one token.
-enum Sent {
-    /// The instance is there.
-    There,
-    /// What the token stands for is gone: the next one makes another instance.
-    Gone,
+/// The outcome of `RunInstances` with one client token.
+enum LaunchOutcome {
+    /// The instance exists.
+    Launched,
+    /// The token belongs to a terminated instance, so the next token must be tried.
+    TokenSpent,
 }
 
-/// Makes the instance. `dead` are earlier ones under the same label, which may have used up tokens.
+/// Launches the instance. `dead` lists terminated instances of the same resource, whose client tokens cannot
+/// be reused.
 pub(crate) async fn launch(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     spec: &MachineSpec,
-    things: &Things,
-    dead: &[Part<Instance>],
+    attached_ids: &AttachmentIds,
+    dead: &[OwnedObject<Instance>],
 ) -> Result<(), Failure> {
-    let call = request(place, wanted, spec, things).await?;
-    let prefix = place.token(wanted, INSTANCE, 0);
+    let call = build_run_instances(aws, request, spec, attached_ids).await?;
+    let prefix = aws.token(request, INSTANCE, 0);
     let prefix = prefix.strip_suffix('0').unwrap_or(&prefix);
-    let first = next_life(prefix, dead.iter().map(|instance| &instance.it));
-    for life in first..first + LIVES {
-        let token = place.token(wanted, INSTANCE, life);
-        match send(place, wanted, call.clone().client_token(&token), &token).await? {
-            Sent::There => return Ok(()),
-            Sent::Gone => {}
+    let first = next_token_sequence(prefix, dead.iter().map(|instance| &instance.inner));
+    for attempt in first..first + MAX_TOKEN_ATTEMPTS {
+        let token = aws.token(request, INSTANCE, attempt);
+        match send(aws, request, call.clone().client_token(&token), &token).await? {
+            LaunchOutcome::Launched => return Ok(()),
+            LaunchOutcome::TokenSpent => {}
         }
     }
-    Err(not_ready(format!("`{}` was made and removed too often of late", wanted.path)))
+    Err(not_ready(format!("`{}` was recently created and deleted too many times", request.path)))
 }
 
 async fn send(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     call: RunInstancesFluentBuilder,
     token: &str,
-) -> Result<Sent, Failure> {
-    let made = match call.send().await.map_err(fault("RunInstances")) {
-        Err(fault) if fault.is(&["IdempotentInstanceTerminated"]) => return Ok(Sent::Gone),
-        // Boot data differs from run to run: an earlier call with this token, whose answer was lost, made it.
-        Err(fault) if fault.is(&["IdempotentParameterMismatch"]) => None,
-        made => made?.instances.unwrap_or_default().into_iter().next(),
+) -> Result<LaunchOutcome, Failure> {
+    let response = match call.send().await.map_err(api_error("RunInstances")) {
+        Err(fault) if fault.has_code(&["IdempotentInstanceTerminated"]) => {
+            return Ok(LaunchOutcome::TokenSpent);
+        }
+        // User data differs between runs. An earlier call with this token launched the instance, but its
+        // response was lost.
+        Err(fault) if fault.has_code(&["IdempotentParameterMismatch"]) => None,
+        response => response?.instances.unwrap_or_default().into_iter().next(),
     };
-    let id = made.as_ref().and_then(Instance::instance_id);
-    if made.as_ref().is_some_and(|instance| !alive(instance)) {
-        return Ok(Sent::Gone);
+    let id = response.as_ref().and_then(Instance::instance_id);
+    if response.as_ref().is_some_and(|instance| !alive(instance)) {
+        return Ok(LaunchOutcome::TokenSpent);
     }
     if let Some(id) = id {
-        place.made(&wanted.path, INSTANCE, id);
+        aws.record_created(&request.path, INSTANCE, id);
     }
-    let mut pauses = Pauses::new();
+    let mut backoff = Backoff::new();
     loop {
-        let listed = place.instances(Scope::One(&wanted.path)).await?;
-        if !living(&listed).is_empty() {
-            return Ok(Sent::There);
+        let listed = aws.instances(Scope::One(&request.path)).await?;
+        if !live(&listed).is_empty() {
+            return Ok(LaunchOutcome::Launched);
         }
-        let dead = |instance: &Part<Instance>| {
-            Some(&*instance.id) == id || instance.it.client_token() == Some(token)
+        let dead = |instance: &OwnedObject<Instance>| {
+            Some(&*instance.id) == id || instance.inner.client_token() == Some(token)
         };
         if listed.iter().any(dead) {
-            return Ok(Sent::Gone);
+            return Ok(LaunchOutcome::TokenSpent);
         }
-        if !pauses.listing(place).await {
+        if !backoff.wait_for_listing(aws).await {
             break;
         }
     }
-    if place.taken_long_ago(token) {
-        return Ok(Sent::Gone);
+    if aws.is_token_spent(token) {
+        return Ok(LaunchOutcome::TokenSpent);
     }
-    Err(not_ready(format!("the instance of `{}` is not in the listing yet", wanted.path)))
+    Err(not_ready(format!("the instance of `{}` is not yet listed by AWS", request.path)))
 }
 
 #[cfg(test)]
@@ -192,32 +202,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_that_a_dead_instance_had_is_not_used_again() {
+    fn client_token_of_a_terminated_instance_is_not_reused() {
         let dead = |token: &str| Instance::builder().client_token(token).build();
-        assert_eq!(next_life("key-instance-", [].iter()), 0);
+        assert_eq!(next_token_sequence("key-instance-", [].iter()), 0);
         let all = [dead("key-instance-0"), dead("key-instance-2"), dead("other-instance-9"), dead("")];
-        assert_eq!(next_life("key-instance-", all.iter()), 3);
+        assert_eq!(next_token_sequence("key-instance-", all.iter()), 3);
     }
 
-    fn wanted(boot_data: Option<BootData>) -> Wanted {
+    fn request(user_data: Option<UserData>) -> EnsureRequest {
         let spec =
             castrum_provider::ResourceSpec::Network(castrum_provider::NetworkSpec { nodes: 1, cidr: None });
         let path = "here/machine/agents-1".parse().expect("a path");
-        Wanted { path, spec, boot_data }
+        EnsureRequest { path, spec, user_data }
     }
 
     #[test]
-    fn boot_data_that_is_too_long_is_refused_without_a_word_of_it() {
-        let long = BootData::new("secret ".repeat(USER_DATA_LIMIT));
-        let failure = user_data(&wanted(Some(long))).expect_err("it is too long");
+    fn oversized_user_data_is_rejected_without_leaking_it() {
+        let long = UserData::new("secret ".repeat(USER_DATA_LIMIT));
+        let failure = encode_user_data(&request(Some(long))).expect_err("it is too long");
         assert!(failure.message.contains("bytes") && !failure.message.contains("secret"), "{failure}");
     }
 
     #[test]
-    fn a_machine_is_not_made_without_something_to_boot_with() {
-        let failure = user_data(&wanted(None)).expect_err("it would never be heard of");
+    fn machine_is_not_created_without_user_data() {
+        let failure = encode_user_data(&request(None)).expect_err("user data is required");
         assert_eq!(failure.class, castrum_provider::FailureClass::NotReady);
         assert!(failure.message.contains("agents-1"), "{failure}");
-        assert!(user_data(&wanted(Some(BootData::new("#cloud-config".to_owned())))).is_ok());
+        assert!(encode_user_data(&request(Some(UserData::new("#cloud-config".to_owned())))).is_ok());
     }
 }

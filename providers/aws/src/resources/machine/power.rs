@@ -3,27 +3,27 @@
 use async_trait::async_trait;
 use aws_sdk_ec2::types::InstanceStateName;
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Failure, FailureClass, Power, PowerState};
+use castrum_provider::{Failure, FailureClass, PowerControl, PowerState};
 
-use crate::failure::fault;
+use crate::failure::api_error;
 use crate::resources::machine::{find, power};
-use crate::site::Place;
-use crate::wait::Pauses;
+use crate::site::AwsProvider;
+use crate::wait::Backoff;
 
 #[async_trait]
-impl Power for Place {
+impl PowerControl for AwsProvider {
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
-        Ok(power(&find(self, machine).await?.it))
+        Ok(power(&find(self, machine).await?.inner))
     }
 
-    async fn set(&self, machine: &ResourcePath, wanted: PowerState) -> Result<(), Failure> {
+    async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
         let lock = self.lock_of(machine);
-        let _held = lock.lock().await;
-        match wanted {
+        let _guard = lock.lock().await;
+        match desired {
             PowerState::On => start(self, machine).await,
             PowerState::Off => stop(self, machine, false).await,
             PowerState::Paused | PowerState::Unknown => {
-                let text = format!("`{machine}` can be on and off here, and nothing else");
+                let text = format!("provider `aws` can only power `{machine}` on or off");
                 Err(Failure::new(FailureClass::Unsupported, text))
             }
         }
@@ -31,43 +31,43 @@ impl Power for Place {
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
         let lock = self.lock_of(machine);
-        let _held = lock.lock().await;
+        let _guard = lock.lock().await;
         stop(self, machine, true).await
     }
 }
 
-async fn start(place: &Place, machine: &ResourcePath) -> Result<(), Failure> {
-    let (mut pauses, mut asked) = (Pauses::new(), false);
+async fn start(aws: &AwsProvider, machine: &ResourcePath) -> Result<(), Failure> {
+    let (mut backoff, mut requested) = (Backoff::new(), false);
     loop {
-        let instance = find(place, machine).await?;
-        match instance.it.state().and_then(|state| state.name()) {
+        let instance = find(aws, machine).await?;
+        match instance.inner.state().and_then(|state| state.name()) {
             Some(InstanceStateName::Running) => return Ok(()),
-            Some(InstanceStateName::Stopped) if !asked => {
-                let call = place.ec2.start_instances().instance_ids(&instance.id);
-                call.send().await.map_err(fault("StartInstances"))?;
-                asked = true;
+            Some(InstanceStateName::Stopped) if !requested => {
+                let call = aws.ec2.start_instances().instance_ids(&instance.id);
+                call.send().await.map_err(api_error("StartInstances"))?;
+                requested = true;
             }
             _ => {}
         }
-        pauses.pause(|| format!("`{machine}` is not running yet")).await?;
+        backoff.wait(|| format!("`{machine}` is not running yet")).await?;
     }
 }
 
-/// Stops the machine: asks its system to shut down, or takes the power away.
-async fn stop(place: &Place, machine: &ResourcePath, at_once: bool) -> Result<(), Failure> {
-    let (mut pauses, mut asked) = (Pauses::new(), false);
+/// Stops the instance, gracefully unless `force` is set.
+async fn stop(aws: &AwsProvider, machine: &ResourcePath, force: bool) -> Result<(), Failure> {
+    let (mut backoff, mut requested) = (Backoff::new(), false);
     loop {
-        let instance = find(place, machine).await?;
-        let state = instance.it.state().and_then(|state| state.name());
+        let instance = find(aws, machine).await?;
+        let state = instance.inner.state().and_then(|state| state.name());
         if state == Some(&InstanceStateName::Stopped) {
             return Ok(());
         }
-        // One that is stopping may hang in that; pulling the plug ends it.
-        if !asked && (state == Some(&InstanceStateName::Running) || at_once) {
-            let call = place.ec2.stop_instances().instance_ids(&instance.id).force(at_once);
-            call.send().await.map_err(fault("StopInstances"))?;
-            asked = true;
+        // A forced stop also applies to an instance that is stuck in `stopping`.
+        if !requested && (state == Some(&InstanceStateName::Running) || force) {
+            let call = aws.ec2.stop_instances().instance_ids(&instance.id).force(force);
+            call.send().await.map_err(api_error("StopInstances"))?;
+            requested = true;
         }
-        pauses.pause(|| format!("`{machine}` is not off yet")).await?;
+        backoff.wait(|| format!("`{machine}` is not off yet")).await?;
     }
 }

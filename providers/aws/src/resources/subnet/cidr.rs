@@ -18,13 +18,13 @@ pub(crate) fn first_free(network: Ipv4Net, taken: &[Ipv4Net]) -> Option<Ipv4Net>
 mod tests {
     use super::*;
 
-    fn free(of: &str, taken: &[&str]) -> Option<String> {
+    fn free(network: &str, taken: &[&str]) -> Option<String> {
         let taken: Vec<Ipv4Net> = taken.iter().map(|text| text.parse().expect("a range")).collect();
-        first_free(of.parse().expect("a range"), &taken).map(|range| range.to_string())
+        first_free(network.parse().expect("a range"), &taken).map(|range| range.to_string())
     }
 
     #[test]
-    fn the_first_that_is_free_is_taken() {
+    fn first_free_range_is_chosen() {
         assert_eq!(free("10.7.0.0/16", &[]).as_deref(), Some("10.7.0.0/20"));
         assert_eq!(free("10.7.0.0/16", &["10.7.0.0/20", "10.7.32.0/20"]).as_deref(), Some("10.7.16.0/20"));
         assert_eq!(

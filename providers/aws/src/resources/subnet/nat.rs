@@ -2,28 +2,28 @@
 
 use aws_sdk_ec2::types::{NatGateway, NatGatewayState, ResourceType};
 use castrum_model::names::{ResourceKind, ResourcePath};
-use castrum_provider::{Failure, Wanted};
+use castrum_provider::{EnsureRequest, Failure};
 
-use crate::failure::{NOT_FOUND, fault, gone, not_ready};
+use crate::failure::{NOT_FOUND, api_error, ignore_not_found, not_ready};
 use crate::labels::pending;
-use crate::list::{Part, Scope};
+use crate::list::{OwnedObject, Scope};
 use crate::resources::address::ADDRESS;
-use crate::site::{LIVES, Place};
-use crate::status::{Found, settle};
-use crate::wait::Pauses;
+use crate::site::{AwsProvider, MAX_TOKEN_ATTEMPTS};
+use crate::status::{StatusBuilder, split_duplicates};
+use crate::wait::Backoff;
 
 pub(crate) const GATEWAY: &str = "nat-gateway";
 
-/// Gateways that are there or come to be.
-pub(crate) type Gateways = Vec<Part<NatGateway>>;
+/// NAT gateways that are not deleted or being deleted.
+pub(crate) type Gateways = Vec<OwnedObject<NatGateway>>;
 
 fn is_gone(gateway: &NatGateway) -> bool {
     matches!(gateway.state(), Some(NatGatewayState::Deleted | NatGatewayState::Deleting))
 }
 
-/// Those that are not gone, nor on their way.
-pub(crate) fn living(all: Vec<Part<NatGateway>>) -> Gateways {
-    all.into_iter().filter(|gateway| !is_gone(&gateway.it)).collect()
+/// Filters out gateways that are deleted or being deleted.
+pub(crate) fn live(all: Vec<OwnedObject<NatGateway>>) -> Gateways {
+    all.into_iter().filter(|gateway| !is_gone(&gateway.inner)).collect()
 }
 
 fn available(gateway: &NatGateway) -> bool {
@@ -39,146 +39,147 @@ fn has_failed(gateway: &NatGateway) -> bool {
 }
 
 /// Splits gateways into the one to keep for `subnet` and those to delete.
-fn choose(gateways: Gateways, subnet: &str) -> (Option<Part<NatGateway>>, Gateways) {
+fn choose(gateways: Gateways, subnet: &str) -> (Option<OwnedObject<NatGateway>>, Gateways) {
     let (usable, unusable): (Gateways, Gateways) = gateways
         .into_iter()
-        .partition(|gateway| !has_failed(&gateway.it) && gateway.it.subnet_id() == Some(subnet));
-    let (kept, mut others) = settle(usable, available);
+        .partition(|gateway| !has_failed(&gateway.inner) && gateway.inner.subnet_id() == Some(subnet));
+    let (primary, mut others) = split_duplicates(usable, available);
     others.extend(unusable);
-    (kept, others)
+    (primary, others)
 }
 
 /// Notes that all of `gateways` will be deleted.
-pub(crate) fn note_surplus(gateways: &Gateways, found: &mut Found) {
+pub(crate) fn note_surplus(gateways: &Gateways, found: &mut StatusBuilder) {
     for gateway in gateways {
         found.surplus("NAT gateway", &gateway.id);
     }
 }
 
 /// Adds the status of the gateway that `subnet` needs, and names every gateway that [`ensure`] will delete.
-pub(crate) fn judge(
-    place: &Place,
+pub(crate) fn status_of(
+    aws: &AwsProvider,
     path: &ResourcePath,
     subnet: &str,
     gateways: &Gateways,
-    found: &mut Found,
+    found: &mut StatusBuilder,
 ) {
-    let (kept, others) = choose(gateways.clone(), subnet);
-    match kept {
-        Some(gateway) if available(&gateway.it) => place.learn(path, GATEWAY, &gateway.id),
-        Some(_) => found.lacks("its gateway is being made"),
-        None => match others.iter().find(|gateway| has_failed(&gateway.it)) {
+    let (primary, others) = choose(gateways.clone(), subnet);
+    match primary {
+        Some(gateway) if available(&gateway.inner) => aws.cache_id(path, GATEWAY, &gateway.id),
+        Some(_) => found.add_problem("its NAT gateway is being created"),
+        None => match others.iter().find(|gateway| has_failed(&gateway.inner)) {
             Some(failed) => {
-                let reason = failed.it.failure_message().unwrap_or("no reason given");
-                found.lacks(format!("its gateway failed: {reason}"));
+                let reason = failed.inner.failure_message().unwrap_or("no reason given");
+                found.add_problem(format!("its gateway failed: {reason}"));
             }
-            None => found.lacks("its gateway is missing"),
+            None => found.add_problem("its gateway is missing"),
         },
     }
     note_surplus(&others, found);
 }
 
-/// Makes the gateway, or removes what is not declared. Whether something was done.
+/// Creates the gateway if `address` is set, and deletes undeclared gateways. Returns whether anything
+/// changed.
 pub(crate) async fn ensure(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     subnet: &str,
     address: Option<&str>,
 ) -> Result<bool, Failure> {
-    let now = living(place.nat_gateways(Scope::One(&wanted.path)).await?);
+    let now = live(aws.nat_gateways(Scope::One(&request.path)).await?);
     let Some(address) = address else {
-        remove(place, &now).await?;
+        remove(aws, &now).await?;
         return Ok(!now.is_empty());
     };
-    let allocation_id = place.resolve(&place.path(ResourceKind::Address, address), ADDRESS).await?;
-    let (mut kept, mut others) = choose(now, subnet);
+    let allocation_id = aws.resolve(&aws.path(ResourceKind::Address, address), ADDRESS).await?;
+    let (mut primary, mut others) = choose(now, subnet);
     // The address of a gateway cannot change, so a new address in the spec replaces the gateway.
-    others.extend(kept.take_if(|gateway| allocation(&gateway.it).is_some_and(|id| id != allocation_id)));
-    remove(place, &others).await?;
-    let made = kept.is_none();
-    let gateway = match kept {
+    others
+        .extend(primary.take_if(|gateway| allocation(&gateway.inner).is_some_and(|id| id != allocation_id)));
+    remove(aws, &others).await?;
+    let created = primary.is_none();
+    let gateway = match primary {
         Some(gateway) => gateway,
-        None => create(place, wanted, subnet, &allocation_id).await?,
+        None => create(aws, request, subnet, &allocation_id).await?,
     };
-    let tagged = place.retag(&gateway.id, &gateway.label, &place.tags(wanted, GATEWAY)).await?;
-    wait_available(place, &wanted.path, &gateway.id).await?;
-    place.learn(&wanted.path, GATEWAY, &gateway.id);
-    Ok(made || tagged || !others.is_empty())
+    let tagged = aws.retag(&gateway.id, &gateway.label, &aws.tags(request, GATEWAY)).await?;
+    wait_available(aws, &request.path, &gateway.id).await?;
+    aws.cache_id(&request.path, GATEWAY, &gateway.id);
+    Ok(created || tagged || !others.is_empty())
 }
 
 async fn create(
-    place: &Place,
-    wanted: &Wanted,
+    aws: &AwsProvider,
+    request: &EnsureRequest,
     subnet: &str,
     allocation_id: &str,
-) -> Result<Part<NatGateway>, Failure> {
-    let path = &wanted.path;
-    for life in 0..LIVES {
-        let tags = pending(ResourceType::Natgateway, &place.tags(wanted, GATEWAY));
-        let call = place.ec2.create_nat_gateway().subnet_id(subnet).allocation_id(allocation_id);
-        let call = call.tag_specifications(tags).client_token(place.token(wanted, GATEWAY, life));
-        let id = match call.send().await.map_err(fault("CreateNatGateway")) {
-            // An earlier one of this name had another address, or was in another subnet.
-            Err(fault) if fault.is(&["IdempotentParameterMismatch"]) => continue,
-            made => made?.nat_gateway.and_then(|gateway| gateway.nat_gateway_id).unwrap_or_default(),
+) -> Result<OwnedObject<NatGateway>, Failure> {
+    let path = &request.path;
+    for attempt in 0..MAX_TOKEN_ATTEMPTS {
+        let tags = pending(ResourceType::Natgateway, &aws.tags(request, GATEWAY));
+        let call = aws.ec2.create_nat_gateway().subnet_id(subnet).allocation_id(allocation_id);
+        let call = call.tag_specifications(tags).client_token(aws.token(request, GATEWAY, attempt));
+        let id = match call.send().await.map_err(api_error("CreateNatGateway")) {
+            // The token was used for an earlier gateway with another address or subnet.
+            Err(fault) if fault.has_code(&["IdempotentParameterMismatch"]) => continue,
+            response => response?.nat_gateway.and_then(|gateway| gateway.nat_gateway_id).unwrap_or_default(),
         };
-        // What is gone, or never listed, is an earlier one that was removed, which the same token names.
-        let mut pauses = Pauses::new();
+        // If the gateway is deleted or never appears, the token is spent, so try the next token.
+        let mut backoff = Backoff::new();
         loop {
-            let listed = place.nat_gateways(Scope::One(path)).await?;
+            let listed = aws.nat_gateways(Scope::One(path)).await?;
             let known = listed.iter().any(|gateway| gateway.id == id);
-            if let Some(gateway) = settle(living(listed), available).0 {
+            if let Some(gateway) = split_duplicates(live(listed), available).0 {
                 return Ok(gateway);
             }
-            if known || !pauses.listing(place).await {
+            if known || !backoff.wait_for_listing(aws).await {
                 break;
             }
         }
     }
-    Err(not_ready(format!("the gateway of `{path}` is not in the listing yet")))
+    Err(not_ready(format!("the NAT gateway of `{path}` is not yet listed by AWS")))
 }
 
-async fn state(place: &Place, id: &str) -> Result<Option<NatGateway>, Failure> {
-    match place
+async fn state(aws: &AwsProvider, id: &str) -> Result<Option<NatGateway>, Failure> {
+    match aws
         .ec2
         .describe_nat_gateways()
         .nat_gateway_ids(id)
         .send()
         .await
-        .map_err(fault("DescribeNatGateways"))
+        .map_err(api_error("DescribeNatGateways"))
     {
-        Err(fault) if fault.is(NOT_FOUND) => Ok(None),
+        Err(fault) if fault.has_code(NOT_FOUND) => Ok(None),
         found => Ok(found?.nat_gateways.unwrap_or_default().into_iter().next()),
     }
 }
 
-async fn wait_available(place: &Place, path: &ResourcePath, id: &str) -> Result<(), Failure> {
-    let mut pauses = Pauses::new();
+async fn wait_available(aws: &AwsProvider, path: &ResourcePath, id: &str) -> Result<(), Failure> {
+    let mut backoff = Backoff::new();
     loop {
-        match state(place, id).await? {
+        match state(aws, id).await? {
             Some(gateway) if available(&gateway) => return Ok(()),
             Some(gateway) if has_failed(&gateway) => {
                 let why = gateway.failure_message().unwrap_or("no reason given");
                 return Err(not_ready(format!("the gateway of `{path}` failed: {why}")));
             }
-            _ => pauses.pause(|| format!("the gateway of `{path}` is being made")).await?,
+            _ => backoff.wait(|| format!("the NAT gateway of `{path}` is still being created")).await?,
         }
     }
 }
 
-/// Removes gateways, and waits until they are gone: until then they hold their subnet and their address.
-pub(crate) async fn remove(place: &Place, gateways: &Gateways) -> Result<(), Failure> {
+/// Deletes gateways and waits for the deletion, because until then they hold their subnet and address.
+pub(crate) async fn remove(aws: &AwsProvider, gateways: &Gateways) -> Result<(), Failure> {
     for gateway in gateways {
-        let call = place.ec2.delete_nat_gateway().nat_gateway_id(&gateway.id);
-        gone(call.send().await.map_err(fault("DeleteNatGateway")).map(drop))?;
+        let call = aws.ec2.delete_nat_gateway().nat_gateway_id(&gateway.id);
+        ignore_not_found(call.send().await.map_err(api_error("DeleteNatGateway")).map(drop))?;
     }
     for gateway in gateways {
-        let mut pauses = Pauses::new();
-        while state(place, &gateway.id).await?.is_some_and(|it| it.state() != Some(&NatGatewayState::Deleted))
-        {
-            pauses.pause(|| format!("the gateway {} is being removed", gateway.id)).await?;
+        let mut backoff = Backoff::new();
+        while state(aws, &gateway.id).await?.is_some_and(|it| it.state() != Some(&NatGatewayState::Deleted)) {
+            backoff.wait(|| format!("NAT gateway {} is still being deleted", gateway.id)).await?;
         }
-        place.bury(&gateway.id);
+        aws.mark_deleted(&gateway.id);
     }
     Ok(())
 }

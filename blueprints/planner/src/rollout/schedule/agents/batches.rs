@@ -6,99 +6,107 @@ use std::collections::BTreeMap;
 
 use castrum_model::manifest::Batch;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
-use castrum_model::status::{FellBack, WayBack};
+use castrum_model::status::{RollbackTarget, RolledBack};
 
-use super::Agents;
-use crate::cluster::nodes::{Prospect, all_healthy, is_well, next_generation};
-use crate::rollout::schedule::{Around, Refusal};
+use super::AgentScheduler;
+use crate::cluster::nodes::{NodeUpdate, all_healthy, is_ready, next_generation};
+use crate::rollout::schedule::{ScheduleContext, ScheduleHold};
 
-/// That a node is to go back.
-pub(crate) struct Recall<'a> {
-    /// Who of its batch was not well with the change.
-    pub(crate) because: &'a NodeName,
-    /// The digests of what it goes back to.
+/// An instruction for a node to roll back with its batch.
+pub(crate) struct BatchRollback<'a> {
+    /// The node in the batch on which the change failed.
+    pub(crate) cause: &'a NodeName,
+    /// The component digests to roll back to.
     pub(crate) to: &'a BTreeMap<ComponentName, Digest>,
 }
 
-impl<'a> Agents<'_, 'a> {
-    /// The batch of these nodes, named after its first node and generation. There is none with what cannot be undone: who is well
-    /// with that has written its data anew.
-    pub(super) fn batch(&self, admitted: &[(&NodeName, &Prospect<'_>)]) -> Option<Batch> {
-        let around = self.around;
-        let mut differing = admitted.iter().flat_map(|(_, prospect)| &prospect.differing);
-        if differing.any(|name| !around.desired.renderer.left_for_good(name).is_empty()) {
+impl<'a> AgentScheduler<'_, 'a> {
+    /// The batch for these nodes, named after the first node and its generation. An irreversible change gets
+    /// no batch, because healthy nodes have already migrated their data.
+    pub(super) fn batch(&self, admitted: &[(&NodeName, &NodeUpdate<'_>)]) -> Option<Batch> {
+        let context = self.context;
+        let mut differing = admitted.iter().flat_map(|(_, update)| &update.differing);
+        if differing.any(|name| !context.desired.renderer.retired_bundles(name).is_empty()) {
             return None;
         }
         let (first, _) = admitted.first()?;
-        let given = |node: &&&NodeName| around.prospects.get(**node).is_some_and(Prospect::has_all);
-        let under_way = self.taken.iter().filter(given).filter_map(|node| way_back(around, node));
-        let beside = under_way.map(|way| way.batch.name.clone()).collect();
-        Some(Batch { name: format!("{first}@{}", next_generation(&around.standings[*first])), beside })
+        let is_published =
+            |node: &&&NodeName| context.updates.get(**node).is_some_and(NodeUpdate::is_fully_published);
+        let in_progress =
+            self.taken_down.iter().filter(is_published).filter_map(|node| rollback_target(context, node));
+        let concurrent = in_progress.map(|way| way.batch.name.clone()).collect();
+        Some(Batch {
+            name: format!("{first}@{}", next_generation(&context.node_states[*first])),
+            overlapping: concurrent,
+        })
     }
 
-    /// Who is to go back; those of them that may not yet are `refused`.
-    pub(super) fn recall(
+    /// Returns the nodes that must roll back, and adds those that must wait for their turn to `refused`.
+    pub(super) fn schedule_rollbacks(
         &mut self,
-        refused: &mut BTreeMap<&'a NodeName, Refusal>,
-    ) -> BTreeMap<&'a NodeName, Recall<'a>> {
-        let around = self.around;
-        let recalls = due(around);
-        let on_the_way = self.busy.iter().any(|node| !around.hope.is_stuck(node));
-        for node in recalls.keys().copied() {
+        refused: &mut BTreeMap<&'a NodeName, ScheduleHold>,
+    ) -> BTreeMap<&'a NodeName, BatchRollback<'a>> {
+        let context = self.context;
+        let rollbacks = due_rollbacks(context);
+        let others_updating = self.busy.iter().any(|node| !context.progress.is_stuck(node));
+        for node in rollbacks.keys().copied() {
             let away = self.busy.difference(&self.serving).count();
-            let full = away >= around.desired.limits.agents_at_once as usize;
-            let turn = if on_the_way || full || self.busy.contains(node) {
-                Err(self.after_others())
+            let full = away >= context.desired.limits.max_unavailable as usize;
+            let turn = if others_updating || full || self.busy.contains(node) {
+                Err(self.wait_for_others())
             } else {
-                self.leaves_others(node).and_then(|()| self.leaves_enough(node))
+                self.check_group_capacity(node).and_then(|()| self.check_public_capacity(node))
             };
             match turn {
                 Ok(()) => self.begin(node),
                 Err(refusal) => drop(refused.insert(node, *refusal)),
             }
         }
-        recalls
+        rollbacks
     }
 }
 
-/// All that run a change which is to blame for the fall of another one of their batch.
-fn due<'a>(around: &Around<'a>) -> BTreeMap<&'a NodeName, Recall<'a>> {
-    let (desired, falls) = (around.desired, falls(around));
-    if falls.is_empty() || desired.only.is_some() || !desired.state.restores().is_empty() {
+/// The nodes that run a change which failed on another node of their batch.
+fn due_rollbacks<'a>(context: &ScheduleContext<'a>) -> BTreeMap<&'a NodeName, BatchRollback<'a>> {
+    let (desired, failures) = (context.desired, failures_by_batch(context));
+    if failures.is_empty() || desired.only.is_some() || !desired.state.restores().is_empty() {
         return BTreeMap::new();
     }
-    let runs_it = |(node, prospect): &(&NodeName, &Prospect<'_>)| {
-        let standing = &around.standings[*node];
-        let rests = prospect.given && is_well(desired, standing) && !around.hope.is_stuck(node);
-        // Who has not taken up its recall yet runs what is wanted, and would be told at once to stay with that.
-        let is_told = standing.awaited().is_some() && !prospect.is_behind();
-        (rests || is_told) && !desired.state.is_replaced(node)
+    let runs_it = |(node, update): &(&NodeName, &NodeUpdate<'_>)| {
+        let node_state = &context.node_states[*node];
+        let idle = update.published && is_ready(desired, node_state) && !context.progress.is_stuck(node);
+        // A node that has not applied its rollback yet still runs the desired release. Keep it listed, or its
+        // rollback would be withdrawn at once.
+        let has_pending_rollback = node_state.pending_manifest().is_some() && !update.is_behind();
+        (idle || has_pending_rollback) && !desired.state.is_replaced(node)
     };
-    let recall = |(node, _)| {
-        let WayBack { batch, before } = way_back(around, node)?;
-        let names = batch.beside.iter().chain([&batch.name]);
-        let mut falls = names.filter_map(|name| falls.get(name)).flatten();
-        let (because, _) =
-            falls.find(|(_, fall)| fall.at_fault().any(|(name, _)| before.contains_key(name)))?;
-        Some((node, Recall { because, to: before }))
+    let to_rollback = |(node, _)| {
+        let RollbackTarget { batch, before } = rollback_target(context, node)?;
+        let names = batch.overlapping.iter().chain([&batch.name]);
+        let mut failures = names.filter_map(|name| failures.get(name)).flatten();
+        let (cause, _) =
+            failures.find(|(_, rollback)| rollback.at_fault().any(|(name, _)| before.contains_key(name)))?;
+        Some((node, BatchRollback { cause, to: before }))
     };
-    around.prospects(|role| role != Role::Master).filter(runs_it).filter_map(recall).collect()
+    context.updates(|role| role != Role::Master).filter(runs_it).filter_map(to_rollback).collect()
 }
 
-/// By batch, who was not well with its change and is without it.
-fn falls<'a>(around: &Around<'a>) -> BTreeMap<&'a String, Vec<(&'a NodeName, &'a FellBack)>> {
-    let mut falls: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (node, prospect) in around.prospects(|role| role != Role::Master) {
-        let fall = prospect
-            .failed
-            .filter(|fall| fall.why.component().is_some() && all_healthy(&around.standings[node]));
-        if let Some((fall, way)) = fall.zip(way_back(around, node)) {
-            falls.entry(&way.batch.name).or_default().push((node, fall));
+/// For each batch, the nodes that were unhealthy with the change and recovered after rolling back.
+fn failures_by_batch<'a>(
+    context: &ScheduleContext<'a>,
+) -> BTreeMap<&'a String, Vec<(&'a NodeName, &'a RolledBack)>> {
+    let mut failures: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (node, update) in context.updates(|role| role != Role::Master) {
+        let rollback = update.failed.filter(|rollback| {
+            rollback.reason.component().is_some() && all_healthy(&context.node_states[node])
+        });
+        if let Some((rollback, way)) = rollback.zip(rollback_target(context, node)) {
+            failures.entry(&way.batch.name).or_default().push((node, rollback));
         }
     }
-    falls
+    failures
 }
 
-fn way_back<'a>(around: &Around<'a>, node: &NodeName) -> Option<&'a WayBack> {
-    around.standings[node].heard?.status.way_back.as_ref()
+fn rollback_target<'a>(context: &ScheduleContext<'a>, node: &NodeName) -> Option<&'a RollbackTarget> {
+    context.node_states[node].heartbeat?.status.rollback_target.as_ref()
 }

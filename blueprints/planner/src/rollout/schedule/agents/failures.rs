@@ -1,81 +1,101 @@
 //! Stops a change from reaching further agents after it has failed on one.
 
 use castrum_model::names::{NodeName, Role, Timestamp};
-use castrum_model::status::FellBack;
+use castrum_model::status::RolledBack;
 
-use super::{Proof, has_got_some, proof_of};
-use crate::cluster::nodes::{AgentChange, Prospect, Standing, given_up, how, is_tried_again};
+use super::{CanaryState, canary_state_of, shares_change};
+use crate::cluster::nodes::{
+    AgentChange, NodeState, NodeUpdate, describe_health, failed_agent_update, is_retry_pending,
+};
 use crate::plan::{CanaryFailure, WaitReason};
-use crate::rollout::schedule::{Around, Refusal};
+use crate::rollout::schedule::{ScheduleContext, ScheduleHold};
 
-/// An agent that failed.
-pub(super) struct Failure<'a> {
+/// An agent on which a change has failed.
+pub(super) struct UpdateFailure<'a> {
     node: &'a NodeName,
-    how: How<'a>,
+    kind: FailureKind<'a>,
 }
 
-enum How<'a> {
-    /// It runs again what it ran before.
-    WentBack(&'a FellBack),
-    /// It goes on with the program before.
-    GaveUp,
-    /// It was heard last then, and had not been well with the change for long enough.
-    FellSilent(Timestamp),
+enum FailureKind<'a> {
+    /// The node rolled its components back.
+    RolledBack(&'a RolledBack),
+    /// The agent's self-update failed, and it runs the previous binary.
+    AgentUpdateFailed,
+    /// The node became unreachable before its bake time ended. Holds the time of its last heartbeat.
+    Unreachable(Timestamp),
 }
 
-/// All agents that failed with what they shall run.
-pub(super) fn all<'a>(around: &Around<'a>) -> Vec<Failure<'a>> {
-    let agents = around.nodes(|role| role != Role::Master);
-    agents.filter_map(|(node, standing)| Some(Failure { node, how: of(around, node, standing)? })).collect()
+/// All agents on which the desired change has failed.
+pub(super) fn all<'a>(context: &ScheduleContext<'a>) -> Vec<UpdateFailure<'a>> {
+    let agents = context.nodes(|role| role != Role::Master);
+    agents
+        .filter_map(|(node, node_state)| {
+            Some(UpdateFailure { node, kind: failure_kind(context, node, node_state)? })
+        })
+        .collect()
 }
 
-fn of<'a>(around: &Around<'a>, node: &'a NodeName, standing: &Standing<'a>) -> Option<How<'a>> {
-    let prospect = around.prospects.get(node)?;
-    if let Some(fall) = prospect.failed {
-        return Some(How::WentBack(fall));
+fn failure_kind<'a>(
+    context: &ScheduleContext<'a>,
+    node: &'a NodeName,
+    node_state: &NodeState<'a>,
+) -> Option<FailureKind<'a>> {
+    let update = context.updates.get(node)?;
+    if let Some(rollback) = update.failed {
+        return Some(FailureKind::RolledBack(rollback));
     }
-    if let Some(heard) = standing.heard {
-        return given_up(around.desired, heard).map(|_| How::GaveUp);
+    if let Some(heartbeat) = node_state.heartbeat {
+        return failed_agent_update(context.desired, heartbeat).map(|_| FailureKind::AgentUpdateFailed);
     }
-    // Who was silent before is given nothing, and fails with nothing.
-    let last_heard = standing.seen?.heard.as_ref()?.at;
-    matches!(proof_of(around, node), Proof::Tried(..)).then_some(How::FellSilent(last_heard))
+    // A node that was already unreachable received no change, so the change did not fail on it.
+    let last_heartbeat_at = node_state.observed?.heartbeat.as_ref()?.at;
+    matches!(canary_state_of(context, node), CanaryState::Baking(..))
+        .then_some(FailureKind::Unreachable(last_heartbeat_at))
 }
 
-impl Failure<'_> {
-    /// Whether another node would be given what this one failed with.
-    pub(super) fn stops(&self, around: &Around<'_>, node: &NodeName, prospect: &Prospect<'_>) -> bool {
-        // Somebody asked for another try of the one that went back, whatever became of others.
+impl UpdateFailure<'_> {
+    /// Whether `node` would receive the change that failed here.
+    pub(super) fn blocks(
+        &self,
+        context: &ScheduleContext<'_>,
+        node: &NodeName,
+        update: &NodeUpdate<'_>,
+    ) -> bool {
+        // A retry that the operator requested is not blocked by failures on other nodes.
         self.node != node
-            && !is_tried_again(around.desired, node, &around.standings[node])
-            && match &self.how {
-                How::WentBack(fall) => {
-                    prospect.differing.iter().any(|name| fall.components.contains_key(*name))
+            && !is_retry_pending(context.desired, node, &context.node_states[node])
+            && match &self.kind {
+                FailureKind::RolledBack(rollback) => {
+                    update.differing.iter().any(|name| rollback.components.contains_key(*name))
                 }
-                How::GaveUp => prospect.agent != AgentChange::None,
-                How::FellSilent(_) => has_got_some(around, self.node, prospect),
+                FailureKind::AgentUpdateFailed => update.agent != AgentChange::None,
+                FailureKind::Unreachable(_) => shares_change(context, self.node, update),
             }
     }
 
-    /// Why others wait for it.
-    pub(super) fn refusal(&self, around: &Around<'_>) -> Box<Refusal> {
+    /// The wait that this failure imposes on other nodes.
+    pub(super) fn refusal(&self, context: &ScheduleContext<'_>) -> Box<ScheduleHold> {
         let node = self.node;
-        let failure = match self.how {
-            How::WentBack(_) => CanaryFailure::RolledBack,
-            How::GaveUp => CanaryFailure::AgentRolledBack,
-            How::FellSilent(_) => CanaryFailure::Unreachable,
+        let failure = match self.kind {
+            FailureKind::RolledBack(_) => CanaryFailure::RolledBack,
+            FailureKind::AgentUpdateFailed => CanaryFailure::AgentRolledBack,
+            FailureKind::Unreachable(_) => CanaryFailure::Unreachable,
         };
-        let heard = around.standings[node].heard;
-        let silent = || "its agent has been silent since it was given the change".to_owned();
-        Box::new(Refusal {
-            last_seen: Some(heard.map_or_else(silent, |heard| how(&around.desired.renderer, heard))),
-            owed: match self.how {
-                How::FellSilent(last_heard) => Some(last_heard),
-                How::WentBack(_) | How::GaveUp => None,
+        let heartbeat = context.node_states[node].heartbeat;
+        let unreachable = || "its agent has been unreachable since it received the change".to_owned();
+        Box::new(ScheduleHold {
+            last_seen: Some(
+                heartbeat.map_or_else(unreachable, |heartbeat| {
+                    describe_health(&context.desired.renderer, heartbeat)
+                }),
+            ),
+            failing_since: match self.kind {
+                FailureKind::Unreachable(last_heartbeat_at) => Some(last_heartbeat_at),
+                FailureKind::RolledBack(_) | FailureKind::AgentUpdateFailed => None,
             },
-            ..*Refusal::new(
+            ..*ScheduleHold::new(
                 WaitReason::FailedCanary { node: node.clone(), failure },
-                !around.hope.is_stuck(node),
+                !context.progress.is_stuck(node),
             )
         })
     }
